@@ -5,7 +5,7 @@ A chat takes this path, of which `openai.chat.create_chat_completion` is the out
 
     http.endpoint.Endpoint                 gives the request an id, a span and a log line, and calls the handler
       ApiContext.authenticate              checks the API key and the tenant's limits
-      Exchange.admit                       reads and validates the body
+      Exchange.read_json                   reads and validates the body
       ChatBody.to_request                  translates it to an `InferenceRequest`
       inference.generation.prepare         tokenizes the prompt, and builds the request for the routers
       Generation.run                       for each choice:

@@ -71,7 +71,7 @@ class ChildProcess:
         if self._process is None or self._process.returncode is not None:
             self._process = await start_module(self._module, stdin=PIPE, stdout=PIPE, limit=_MAX_REPLY_BYTES)
             assert self._process.stdout is not None
-            if not await self._process.stdout.readline():
+            if not await self._process.stdout.readline():  # The child writes an empty line once it has started.
                 raise unavailable(f"A child process of the ingress did not start: try `python -m {self._module}`.")
         return self._process
 

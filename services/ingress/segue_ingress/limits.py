@@ -1,6 +1,7 @@
 """Bounds on the memory and CPU time that requests may use (the service's README.md, "Limits").
 
-- Memory that a request keeps is counted in its `Reservation`, against one `Budget` for the whole ingress.
+- Memory that a request keeps is counted in its `Reservation`, against one `Budget` for the whole ingress. This is the
+  ingress's own memory, and has nothing to do with a worker's reservation of KV cache.
 - Scratch memory is bounded by running large steps, such as parsing a body, one at a time. `offload` runs them on a
   single thread, which the code calls the prompt thread.
 - `PromptMeter` stops tokenizing as soon as a prompt is too long.
@@ -24,7 +25,8 @@ from segue_ingress.sharing import Budget, FairSemaphore
 T = TypeVar("T")
 
 BYTES_PER_TOKEN = 64  # A Python int, its list slot and its JSON text.
-# Four packed copies of 4 bytes: in pieces, joined, followed by the answer, and in the request to the router.
+# A prompt's ids take 4 bytes each, in four copies: the tokenized pieces, the joined prompt, the prompt with its answer,
+# and the request to the router.
 _BYTES_PER_PROMPT_TOKEN = 16
 PIPELINED_STEPS = 4
 """Large steps that are handed to the prompt thread, or to a tokenizer, at once. One at a time would leave it idle for
@@ -51,12 +53,22 @@ async def offload(step: Callable[[], T], *, inline: bool = False) -> T:
         return step()
     async with _PROMPT_THREAD_PERMITS.hold(CURRENT_TENANT.get()):
         running = asyncio.get_running_loop().run_in_executor(_PROMPT_THREAD, step)
-        # A client that disconnects still holds its slot and pays for the step.
+        # A thread cannot be interrupted, so a cancelled request keeps its permit, and is charged, until the step ends.
         return await run_to_completion(running)
 
 
 class Reservation:
     """One request's part of the memory budget, in bytes.
+
+    A request may grow only while all requests of its tenant together stay within a limit. The limit depends on the
+    memory that other tenants do not hold (`available_to`), and on the tenant's share of that (`share_of`). The share is
+    7/8, or everything for the only tenant. With several tenants and all of 512 MiB available:
+
+        growing request        the tenant's limit                    MiB
+        small (up to 1 MiB)    its share                             448
+        large                  3/4 of the available memory           384
+        `uploading`            at most 7/8 of its share              392 if small, 384 if large
+        `overdraw`             its share plus 1/8 of the capacity    512
 
     Attributes:
         tenant: The id of the tenant whose share is used. It must not change while bytes are reserved.
@@ -73,7 +85,7 @@ class Reservation:
 
     @property
     def is_small(self) -> bool:
-        """Whether the request holds so little, stored history included, that a pass over it may run inline."""
+        """Whether the request, with its stored history, is so small that work on it need not leave the event loop."""
         return self._bytes <= _SMALL_REQUEST_BYTES
 
     def add(self, size: int, *, uploading: bool = False, overdraw: bool = False) -> None:
@@ -82,7 +94,7 @@ class Reservation:
         Args:
             size: The bytes to add.
             uploading: Whether the request's body is still arriving.
-            overdraw: Whether the request is a poll, which must work on a full ingress.
+            overdraw: Whether the request polls a stored response, which must work even if the tenant's share is full.
 
         Raises:
             ApiError: 429 if other requests hold the memory, 413 if this request would not fit even alone.

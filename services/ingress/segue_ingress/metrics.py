@@ -17,7 +17,11 @@ _INTER_TOKEN_BUCKETS = (0.005, 0.01, 0.02, 0.03, 0.05, 0.075, 0.1, 0.2, 0.5, 1, 
 
 @dataclass
 class RequestCounters:
-    """Plain numbers that are read at scrape time and exported as `segue_ingress_*`."""
+    """Plain numbers that are read at scrape time and exported as `segue_ingress_*`.
+
+    `gauge`, `counter` and `counter_by` declare a field that starts at 0, with its help text. A `counter_by` field is a
+    dictionary with a count for each value of its label.
+    """
 
     requests_in_flight: int = gauge("Requests that hold one of the max_requests slots")
     errors_after_start: int = counter("Streams that ended with an error event")
@@ -84,7 +88,7 @@ class RequestMetrics:
         for name in self._models - served:
             for metric in (*by_model_only, self._cached_tokens, self._requests):
                 metric.remove_by_labels({_MODEL_LABEL: name})
-        for name in served - self._models:
+        for name in served - self._models:  # Looking a series up with `labels` creates it.
             for metric in by_model_only:
                 metric.labels(name)
             for tier in _TIERS:

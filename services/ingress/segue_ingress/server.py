@@ -65,9 +65,15 @@ class Ingress:
                     await self.tunnels.wait_for_change()
 
     def _not_ready_reason(self) -> str | None:
+        """Return why the ingress should get no traffic, or None if it is ready.
+
+        To become ready, it needs a router and, if any model is listed, an answer to one fetch of a tokenizer. Once it
+        is ready, only the loss of all routers changes that.
+        """
         if not self.tunnels.any_up:
             return "no router is connected"
-        if not self.api.not_ready_reason:
+        is_ready_now = not self.api.not_ready_reason
+        if is_ready_now:
             return None  # A ready ingress stays ready while it fetches the tokenizer of the cluster's first model.
         if self.api.directory.list_models() and not self.tokenizers.has_reached_bucket:
             return "no tokenizer has been fetched"  # The older replicas, which have theirs, must keep the traffic.
@@ -85,8 +91,8 @@ class Ingress:
         await asyncio.sleep(min(self.api.settings.shutdown_delay_s, grace_s / 2))
 
         self.server.stop()
-        self.api.feeds.close()
-        await self.api.holder.release()
+        self.api.feeds.close()  # This disconnects the clients that stream background responses.
+        await self.api.holder.release()  # This lets other ingresses take over the background responses.
 
         all_finished = await self.server.wait_stopped(max(0.0, deadline - loop.time() - _ABORT_MARGIN_S))
         if not all_finished:

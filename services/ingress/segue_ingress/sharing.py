@@ -103,13 +103,14 @@ class Pacer:
 class FairSemaphore:
     """A semaphore that gives its next permit to the tenant that has held permits for the least time.
 
-    This is start-time fair queueing. With round robin, a prompt that is tokenized in fifty short steps would wait for
-    fifty long steps of another tenant. The queue needs no limit, because each caller holds a request slot or a
-    connection.
+    This is start-time fair queueing. If Alice's steps take 100 ms and Bob's take 10 ms, Bob gets ten permits for each
+    of hers. With round robin, each of his short steps would wait for one of her long steps.
+
+    The queue needs no limit, because each caller holds a request slot or a connection, and those are limited.
 
     Args:
-        capacity: The number of permits. Passing a permit on takes several iterations of the event loop, so it takes
-            more than one to keep a serial resource busy.
+        capacity: The number of permits. Passing a permit on takes several iterations of the event loop, so even a
+            single thread needs more than one permit to stay busy.
         clock: Returns monotonic seconds.
     """
 
@@ -119,7 +120,7 @@ class FairSemaphore:
         self._clock = clock
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # By tenant. No queue is empty.
         self._used_s: dict[str, float] = {}  # By tenant, the time for which it has held permits.
-        self._virtual_time_s = 0.0  # The usage of the tenant that was served last.
+        self._virtual_time_s = 0.0  # The `_used_s` of the tenant that got the latest permit, when it got it.
 
     @asynccontextmanager
     async def hold(self, tenant: str) -> AsyncIterator[None]:
@@ -139,7 +140,7 @@ class FairSemaphore:
         finally:
             if started_at is not None:
                 self._used_s[tenant] += self._clock() - started_at
-            if granted.cancelled():
+            if granted.cancelled():  # The caller was cancelled before it got a permit.
                 self._leave_queue(tenant, granted)
             else:
                 self._free += 1

@@ -95,7 +95,10 @@ class Reply:
                 yield self._delta("input_json_delta", partial_json=text)
 
     def _open(self, empty_block: Json) -> Iterator[Json]:
-        """Close the open block and start another, unless `empty_block` is the very object that is already open."""
+        """Close the open block and start another, unless `empty_block` is the very object that is already open.
+
+        Text and thinking pass a constant, so their deltas continue the open block. Each tool call passes a new object.
+        """
         if self._open_block is not empty_block:
             yield from self._close()
             self._open_block = empty_block
@@ -125,7 +128,7 @@ class Reply:
         self._open_block = None
 
     def _finish(self, result: Finished) -> Iterator[Json]:
-        if self._open_block is None and self._max_tokens:
+        if self._open_block is None and self._max_tokens:  # With `max_tokens` 0, the client expects no content.
             yield from self._open(_EMPTY_TEXT)  # Applications commonly read `content[0].text` without checking.
         yield from self._close(cut_short=result.finish_reason == "length")
 
@@ -165,6 +168,9 @@ def _tool_input(arguments: str, cut_short: bool) -> Json:
     """Parse a call's arguments. A part of a value is never returned, because it would look like the whole value.
 
     Arguments that were cut short lose their last member. Others that are not a JSON object give no members.
+
+    >>> _tool_input('{"mode": "w", "path": "/tmp/re', cut_short=True)
+    {'mode': 'w'}
     """
     whole = _parse_object(arguments, allow_partial=False)
     if whole is not None:

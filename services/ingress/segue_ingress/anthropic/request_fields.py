@@ -117,7 +117,7 @@ class PromptBody(Cacheable):
 
     @model_validator(mode="after")
     def _check_omissions(self) -> Self:
-        """Refuse a forced call if the only tools that it could call have been left out."""
+        """Refuse a forced call if it could only call tools that the provider would run, which have been left out."""
         if self.tool_choice.type == "any":
             check_forced_call(self.offered_tools() or self.tools)
         elif self.tool_choice.type == "tool":
@@ -137,7 +137,7 @@ class PromptBody(Cacheable):
     def offered_tools(self) -> list[CustomTool]:
         """Return the client's tools, after the additions and removals in the messages."""
         tools = {tool.name: tool for tool in kept(self.tools)}
-        is_offered = {}
+        is_offered = {}  # By name, the outcome of the last change. A tool without a change is offered.
         blocks = (block for message in self.messages if isinstance(message.content, list) for block in message.content)
         for block in blocks:
             if not isinstance(block, ToolChangeBlock):

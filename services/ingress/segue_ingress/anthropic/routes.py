@@ -38,7 +38,7 @@ async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | 
     """Generate the assistant's next message, in Anthropic's format."""
     exchange.response.headers["request-id"] = exchange.request_id
     tenant = api.authenticate(exchange, generates=True)
-    body = await exchange.admit(MessagesBody)
+    body = await exchange.read_json(MessagesBody)
     images = await take_images(api, exchange, tenant, body.model)
     request = await exchange.offload(partial(_to_request, body))
     generation = await prepare(api, exchange, tenant, request, images)
@@ -60,7 +60,7 @@ async def count_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """Count the prompt tokens of a request to /v1/messages."""
     exchange.response.headers["request-id"] = exchange.request_id
     tenant = api.authenticate(exchange)
-    body = await exchange.admit(PromptBody)
+    body = await exchange.read_json(PromptBody)
     model = await api.find_model(body.model, exchange)
     await take_images(api, exchange, tenant, body.model, counting=True)
     conversation = await exchange.offload(partial(to_conversation, body))

@@ -5,7 +5,12 @@ through `connection_of`. All protocols of a server share one `ConnectionTable`, 
 when there are too many.
 
 A request slot is one of the ingress's `max_requests`. A request holds it from authentication to its end, except while
-it uploads its body (`endpoint.Exchange`). Connections without a slot are evicted first.
+it uploads its body (`endpoint.Exchange`). To evict a connection is to close it at once, which happens in four cases:
+
+- There are too many connections. One without a slot goes first, and then one whose client is behind with reading.
+- Too many connections without a slot hold unread output or pipelined requests.
+- The client has been behind with reading (uvicorn's `write_paused`) for `_STALL_TIMEOUT_S`.
+- The connection has been idle for the keep-alive timeout.
 """
 
 from __future__ import annotations
@@ -122,7 +127,8 @@ class Connection(FlowControl):
         return uploading and not parser.keep_alive
 
     def resume_reading(self) -> None:
-        # uvicorn reads more for each pipelined request that it serves, so the backlog would grow without bound.
+        # uvicorn resumes reading for each pipelined request that it serves. Unless the backlog is served first, it
+        # could thus grow without bound.
         if not self._parser.has_backlog:
             super().resume_reading()
 
@@ -203,10 +209,11 @@ class BoundedProtocol(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         transport.set_write_buffer_limits(_WRITE_BUFFER_BYTES)
-        self.flow = Connection(transport, self.conn, self._update_table, self._evict)
+        self.flow = Connection(transport, self.conn, on_change=self._update_table, drop=self._evict)
         self.app_state = {_STATE_KEY: self.flow}
         self._start_idle_timer()
         if len(self.connections) > self._table.max_connections:
+            # This connection is not in the table yet, so it is the victim only if there is no other.
             candidates = self._table.without_slot or self._table.blocked
             victim = candidates.victim() if candidates else self
             victim._evict()
@@ -265,6 +272,7 @@ class BoundedProtocol(H11Protocol):
             self._start_idle_timer()
 
     def _update_table(self) -> None:
+        """Put this connection at the end of each eviction order that it belongs to, and remove it from the others."""
         table = self._table
         flow = self.flow
         without_slot = not flow.lost and not flow.serving
@@ -273,7 +281,7 @@ class BoundedProtocol(H11Protocol):
         table.buffering.update(self, member=without_slot and is_buffering)
         table.blocked.update(self, member=not flow.lost and flow.serving and flow.write_paused)
         if not flow.lost and len(table.buffering) > _MAX_BUFFERING_CONNECTIONS:
-            self.loop.call_soon(self._trim_buffering)  # uvicorn may be in the middle of a write.
+            self.loop.call_soon(self._trim_buffering)  # Not now, because uvicorn may be in the middle of a write.
 
     def _trim_buffering(self) -> None:
         while len(self._table.buffering) > _MAX_BUFFERING_CONNECTIONS:

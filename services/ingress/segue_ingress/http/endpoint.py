@@ -1,9 +1,22 @@
-"""The life cycle that every HTTP request shares: request id, tracing, admission, cancellation, errors and logging.
+"""The life cycle that every HTTP request shares: request id, tracing, limits, cancellation, errors and logging.
 
 `app` wraps each route's handler in an `Endpoint`. For each request, the endpoint creates an `Exchange` and calls the
-handler with it. The handler authenticates (`ApiContext.authenticate`), reads its body with `Exchange.admit`, and either
-returns a `JsonResponse` or streams through `Exchange.response`. Whatever it raises, the endpoint reports the error in
-the API's format and releases the exchange's resources.
+handler with it. The handler then takes three steps:
+
+1. It authenticates with `ApiContext.authenticate`.
+2. It reads its body with `Exchange.read_json`.
+3. It returns a `JsonResponse`, or streams through `Exchange.response`.
+
+If the handler raises, the endpoint reports the error in the API's format. In any case it releases what the request
+holds:
+
+- A request slot, which is one of the ingress's `max_requests`. Meanwhile the connection is marked as `serving`, which
+  protects it from being closed to make room for a new connection.
+- A tenant slot, which is one of its tenant's `concurrent_requests`.
+- A `Reservation`, which counts the bytes that the request keeps in memory. It has nothing to do with KV cache.
+
+A `Budget` divides the request slots or the memory among tenants. `offload` runs a CPU-bound step on the prompt thread,
+a single thread whose time the tenants share.
 """
 
 from __future__ import annotations
@@ -67,8 +80,9 @@ class HttpContext(ABC):
     """The setting `max_requests`, divided among tenants."""
     request_log: RequestLog = field(default_factory=RequestLog)
     pacer: Pacer = field(default_factory=Pacer)
+    """Delays a tenant's requests if many of them start in one iteration of the event loop."""
     parsing: FairSemaphore = field(default_factory=FairSemaphore)
-    """A large body needs twice its size while it is parsed, so only one at a time reserves that."""
+    """Lets one large body be parsed at a time, because a body needs twice its size in memory meanwhile."""
     interrupts: set[Callable[[], None]] = field(default_factory=set)
     """One function for each running call of `Exchange.run_while_connected`, which cancels it."""
     aborted: bool = False
@@ -163,7 +177,7 @@ class Exchange:
         self._connection.assign(self._tenant, serving=True)
         self._context.metrics.counters.requests_in_flight = slots.reserved
 
-    async def admit(self, schema: type[BodyT]) -> BodyT:
+    async def read_json(self, schema: type[BodyT]) -> BodyT:
         """Read and parse the JSON body of an authenticated request.
 
         The request gives up its `max_requests` slot during the upload, so stalled uploads cannot lock out other clients
@@ -185,7 +199,8 @@ class Exchange:
             body, ignored = await self.offload(lambda: _parse_body(schema, raw, size))
         self.images = ignored.images
 
-        # Media can be most of an agent's request. From here on, only the data of images takes memory, and only once.
+        # Replace the estimate with the memory that the request keeps. Text exists in several copies (`size.kept`).
+        # Media, which can be most of an agent's request, does not: an image is kept once, and other media is dropped.
         text_bytes = len(raw) - ignored.omitted_characters + size.kept(ignored.omitted_characters)
         image_bytes = sum(len(image.data) for image in self.images)
         self.memory.release()
@@ -335,7 +350,8 @@ def _parse_body(schema: type[BodyT], raw: bytes, size: JsonSize) -> tuple[BodyT,
     body = validate_body(schema, content)
     ignored = ignored_fields(body)
     if ignored.omitted_characters > len(raw) // 2:
-        # The body is mostly media. Some encoders write escapes in base64, which would count as megabytes of text.
+        # The body is mostly media. Some encoders escape characters of base64, such as "\/" for "/". The extra bytes
+        # are added to the media, or they would count as megabytes of text that the request keeps.
         escape_bytes = size.text - count_characters(content)
         ignored = ignored._replace(omitted_characters=ignored.omitted_characters + escape_bytes)
     return body, ignored

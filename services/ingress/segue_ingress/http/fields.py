@@ -5,10 +5,12 @@
 - A known feature that Segue lacks is declared with `unsupported`. Empty and neutral values pass, and others get a 400.
 - If that 400 would end a conversation, the feature is declared as `Ignored` instead.
 - A field that is not declared is ignored, and `ignored_fields` names it for a response header.
-- Hosted tools, media and unknown types in a history are left out and named in the same way (see `omissions`).
+- Tools that the provider would run (hosted tools), media and unknown types in a history are replaced with an `Omitted`,
+  and named in the same way (see `omissions`).
 
-Each API declares its bodies as subclasses of `Body`, and `Exchange.admit` parses them with this module's functions.
-Declare lists as `Items[T]`, and raise `invalid` or `refusal` in validators.
+Each API declares its bodies as subclasses of `Body`. Declare lists as `Items[T]`, and raise `invalid` or `refusal` in
+validators. `Exchange.read_json` calls `parse_object`, `validate_body` and `ignored_fields` in that order.
+`validate_body` also translates pydantic's errors into one 400 that names the field at fault.
 """
 
 from __future__ import annotations
@@ -80,7 +82,10 @@ class Body(BaseModel):
 
 @cache
 def _means_omitted(field: FieldInfo, blank: int) -> bool:
-    """Whether `_BLANKS[blank]` is null, or is invalid for an optional field. An empty content or schema is valid.
+    """Return whether the value `_BLANKS[blank]` counts as leaving the field out.
+
+    Null always does. Another blank does if the field is optional and does not allow it, as in `"stop": ""`. A blank
+    that the field allows, as in `"content": ""`, is a value like any other.
 
     The value is given by its index, because the cache cannot hash lists and dictionaries.
     """
@@ -151,7 +156,7 @@ def _is_empty(value: object) -> bool:
 
 Ignored = Annotated[
     Any,
-    BeforeValidator(lambda value: None if _is_empty(value) else Omitted("", None, 0)),
+    BeforeValidator(lambda value: None if _is_empty(value) else Omitted(type="", name=None, characters=0)),
     Field(description="Ignored, and named in a response header unless it is empty."),
 ]
 
@@ -236,7 +241,10 @@ def ignored_fields(body: Body) -> IgnoredFields:
 
 
 def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, Omitted | None]]:
-    """Yield the path of everything that is ignored, with its placeholder if it is an omitted item of a list."""
+    """Yield the path of everything that is ignored, with its placeholder if it is an omitted item of a list.
+
+    This also sets the `path` of each `ImagePart`, under which the image is named if it is left out later.
+    """
     for key in body.model_extra or ():
         yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], None
     for name, value in vars(body).items():
@@ -262,13 +270,14 @@ def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, Omitted | None]]:
 def _to_api_error(error: ValidationError, content: dict[str, Any]) -> ApiError:
     """Describe the first refusal or, if there is none, the first other problem."""
     details = error.errors(include_url=False, include_input=False)
-    # A value that fails also fails to be an `Omitted`, which no client could have meant.
+    # Many unions have `Omitted` as an alternative. The complaint that a value is not one would mean nothing to clients.
     problems = [(_json_path(item, content), item) for item in details if item["type"] != "is_instance_of"]
     for path, problem in problems:
         if problem["type"] == "unsupported":
             return bad_request(f"Unsupported parameter '{path}': {problem['msg']}.", path, "unsupported_parameter")
 
-    # A union has one problem per alternative. The client meant the alternative that got deepest into the value.
+    # A union has one problem per alternative. The client meant the alternative that got deepest into the value, so
+    # `messages[0].content[1].text` is reported rather than `messages[0].content`.
     path, first = problems[0]
     for other_path, problem in problems:
         if other_path.startswith((f"{path}.", f"{path}[")):

@@ -1,7 +1,7 @@
 """Estimate a JSON body's memory use before parsing it, since tiny values expand more than twentyfold when parsed.
 
-`Exchange.admit` calls `measure_json` on every body, and reserves the result. The measurement splits the bytes at their
-quotes, and counts brackets and commas outside the strings. It uses only methods of `bytes`, which run at C speed.
+`Exchange.read_json` calls `measure_json` on every body, and reserves the result. The measurement splits the bytes at
+their quotes, and counts brackets and commas outside the strings. It uses only methods of `bytes`, which run at C speed.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class JsonSize:
 
     Attributes:
         text: The size of its strings as they were sent.
-        width: The bytes per character of a string that joins them all.
+        width: Python's bytes per character for a string that joins them all: 1, or 4 if any character may be wide.
         parsed_text: The size of its strings once they are parsed.
         structure: The size of its arrays, objects and numbers once they are parsed.
     """
@@ -49,7 +49,10 @@ class JsonSize:
         return self.parsed_text + self.structure
 
     def kept(self, omitted_characters: int = 0) -> int:
-        """Return the bytes that a request keeps, apart from token ids, if the parser dropped so many characters."""
+        """Return the bytes that a request keeps, apart from token ids.
+
+        `omitted_characters` is the length of the strings that never become prompt text, such as images in base64.
+        """
         return (self.text - omitted_characters) * self.width * _TEXT_COPIES + self.structure
 
 
@@ -105,7 +108,11 @@ def count_characters(value: object) -> int:
 def _empty_long_strings(raw: bytes) -> bytes:
     """Remove the content of long strings without quotes or wide characters, such as images in base64.
 
-    They add only their length to the measurement. Searching for a quote is ten times faster than the other passes.
+    Such a string adds only its length to the measurement, so the later passes need not read it. Finding it takes only
+    a search for quotes, which is ten times faster than those passes.
+
+    Each round skips `_LONG_STRING_BYTES` ahead, takes the next quote as a possible end of a long string, and looks back
+    for the quote before it. `{"url": "AAAA...AAAA", "n": 1}` becomes `{"url": "", "n": 1}`.
     """
     kept = []
     kept_start = 0
@@ -126,7 +133,8 @@ def _is_whole_string(raw: bytes, start: int, end: int) -> bool:
         return False  # There is no quote before them.
     if b"\\" in (raw[start - 2 : start - 1], raw[end - 1 : end]):
         return False  # One of the quotes may be escaped.
-    # Only these bytes can follow a string. Any other byte is inside a string, or is an error at which the parser stops.
+    # If the first quote closed a string, one of these bytes would follow it. With any other byte, the quote opens a
+    # string, or the body has an error at which the parser stops.
     return raw[start] not in b",:]} \t\r\n"
 
 

@@ -81,7 +81,13 @@ def _keep_image(part: object) -> object:
 
 
 def leave_out(image: ImagePart, reason: str, *, text_only: bool = False) -> None:
-    """Replace an image with a note, or raise `ApiError` (400) if it is in the user's new message."""
+    """Replace an image with a note, or raise `ApiError` (400) if `check_new_message` has marked it as required.
+
+    Args:
+        image: The image. Its `shown` becomes the note.
+        reason: A clause that says why it cannot be used.
+        text_only: Whether the model takes no images at all, in which case the note is the general one for media.
+    """
     if image.param:
         message = f"The {image.type} in '{image.param}' cannot be used, because {reason}; send a message without it."
         if text_only:
@@ -112,7 +118,7 @@ def _check_callers(callers: object) -> object:
 
 
 AllowedCallers = Annotated[Any, BeforeValidator(_check_callers)]
-"""A tool's `allowed_callers`. All but `direct` are hosted tools, which are left out and so call nothing."""
+"""A tool's `allowed_callers`, which must include `direct`, the model itself. Any other caller is a hosted tool."""
 
 
 def kept(entries: Iterable[T | Omitted]) -> list[T]:
@@ -123,9 +129,13 @@ def kept(entries: Iterable[T | Omitted]) -> list[T]:
 def check_new_message(field: str, messages: Iterable[tuple[str, object]]) -> None:
     """Refuse the last user message if it has media, which its sender expects the model to see, or no content.
 
-    This refusal ends no conversation, because the user's next message turns the refused one into history. Nothing is
-    refused if the assistant has answered the message. Nor is it refused in a tool loop, because many clients put a
-    tool's images into a user message. An image is only marked here, and `leave_out` refuses it if need be.
+    This refusal ends no conversation, because the user's next message turns the refused one into history.
+
+    Nothing is refused if the assistant has answered the message. Nor is anything refused while a tool's result is
+    unanswered, because many clients put a tool's images into a user message.
+
+    Whether an image can be used is not known yet. This function only sets its `is_new` and `param`, so that `leave_out`
+    raises instead of replacing it with a note.
 
     Args:
         field: The name of the request's list of messages.
@@ -153,7 +163,13 @@ def check_new_message(field: str, messages: Iterable[tuple[str, object]]) -> Non
 
 
 def _new_message_index(roles: Sequence[str]) -> int | None:
-    """Return the index of the last user message, if it is unanswered and no tool result is unanswered too."""
+    """Return the index of the last user message after the assistant's last, or None if there is none or a tool result.
+
+    >>> _new_message_index(["user", "assistant", "user", "user", "system"])
+    3
+    >>> _new_message_index(["user", "assistant", "tool", "user"]) is None
+    True
+    """
     found = None
     for index in reversed(range(len(roles))):
         if roles[index] == "assistant":

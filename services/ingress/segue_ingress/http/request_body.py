@@ -12,7 +12,8 @@ from segue_ingress.errors import ApiError, ClientDisconnectedError, abbreviate
 from segue_ingress.limits import Reservation
 
 _UPLOAD_TIMEOUT_S = 60.0
-_MIN_BYTES_PER_S = 256 << 10  # Each byte extends that time, so that 100 screenshots can cross a slow link.
+# Each such number of bytes extends the timeout by a second, so that 100 screenshots can cross a slow link.
+_MIN_BYTES_PER_S = 256 << 10
 _LINGER_S = 2.0  # The longest wait for the next part of a body that is being discarded.
 
 

@@ -32,7 +32,8 @@ class EventTemplate:
     TEXT = secrets.token_hex(16)  # Random, so that no other field can contain it.
 
     def __init__(self, data: Mapping[str, object]) -> None:
-        self.parts = _encode_event(data, None).split(to_json(self.TEXT))
+        # `add_text` joins these parts with the token's text as a JSON string.
+        self.parts = _encode_event(data, name=None).split(to_json(self.TEXT))
 
 
 class ResponseWriter:
@@ -117,7 +118,7 @@ class ResponseWriter:
 
     async def _send_body(self, body: bytes, *, more_body: bool) -> None:
         # Small pieces keep an unread response from outliving its request in the connection's write buffer.
-        for start in range(0, len(body) or 1, _BODY_PIECE_BYTES):
+        for start in range(0, len(body) or 1, _BODY_PIECE_BYTES):  # An empty body still needs one message.
             end = start + _BODY_PIECE_BYTES
             more = more_body or end < len(body)
             await self._send({"type": "http.response.body", "body": body[start:end], "more_body": more})

@@ -24,7 +24,7 @@ class HttpRoute(Generic[Context_contra]):
         path: A Starlette path, such as `/v1/models/{name:path}`.
         handler: Serves a request, and returns None if it streamed the response. The first sentence of its docstring
             is the operation's summary in the OpenAPI document.
-        body: The model that the handler passes to `Exchange.admit`, if the request has a body.
+        body: The model that the handler passes to `Exchange.read_json`, if the request has a body.
         errors: The API's format for errors.
         logged: Whether its requests appear in the request log. Health probes do not.
     """

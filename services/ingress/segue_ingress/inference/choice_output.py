@@ -2,8 +2,15 @@
 
     token ids -> Detokenizer -> text -> OutputParser -> deltas -> StopMatcher -> deltas up to a stop string
 
-A delta is a piece of content, of reasoning or of a tool call. `generation` feeds each batch of tokens as it arrives,
-and a background response replays its stored tokens in the same way.
+A choice is one of a request's `n` answers, and a delta is a piece of its content, its reasoning or a tool call.
+`generation` feeds each batch of tokens as it arrives, and a background response replays its stored tokens in the same
+way. This module branches on the following state of its helpers:
+
+    parser.stopped            a tool call has ended the answer, because it is one too many or its end is ambiguous
+    parser.call_incomplete    the last call's JSON is unfinished, because the call was truncated or is ambiguous
+    parser.after_block        the text so far ends with the complete markup of a call, such as `</tool_call>`
+    stop_strings.matched      the stop string that was found, or None
+    thinking.closing          the tokens, such as `</think>`, that the thinking budget inserts next, if any
 """
 
 from __future__ import annotations
@@ -80,7 +87,7 @@ class ChoiceOutput:
         self._content: list[str] = []
         self._reasoning: list[str] = []
         self._calls: list[tuple[ToolCallStart, list[str]]] = []  # Each with the pieces of its arguments.
-        # For `turn_ids`: the length of `ids` when a block of tool calls ended, by the number of calls until then.
+        # For `turn_ids`: {1: 30, 2: 55} says that the first call's markup ended after 30 tokens, the second's after 55.
         self._tokens_by_call_count: dict[int, int] = {}
 
     def feed(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs] = ()) -> Iterator[Delta]:
@@ -97,7 +104,8 @@ class ChoiceOutput:
                 self.logprobs.append(_logprob(self._token_bytes, token, item.logprob, item.top_ids, item.top_logprobs))
             self._ended_by_token = token in self._stop_ids
 
-            if self.thinking and self.thinking.closing:  # This token is the budget's, and not the model's.
+            # A token that the thinking budget has inserted must end the reasoning, even inside a code fence.
+            if self.thinking and self.thinking.closing:
                 parser.expect_reasoning_end()
             deltas = [] if self._ended_by_token else self._parse(token)
             if self.thinking:
@@ -119,7 +127,7 @@ class ChoiceOutput:
         parser = self._parser
         stop_token = self.ids[-1] if self._ended_by_token else None
         is_special = stop_token in self._token_bytes.special_ids
-        # An ordinary token at which the client stops does not show that the model had finished.
+        # The model has finished its answer only if it wrote a stop token of its own, and not one of the client's.
         stopped_by_client = stop_token in request.stop_token_ids and not is_special
         cut_short = stop_token is None or stopped_by_client
         rest = parser.feed(self._detokenizer.finish()) + parser.finish(cut_short=cut_short)
@@ -149,13 +157,17 @@ class ChoiceOutput:
         )
 
     def turn_ids(self, stop_ids: Sequence[int]) -> list[int]:
-        """Return the ids that stand for `message` in later prompts.
+        """Return the ids that stand for `message` in the chat's later prompts. Normally these are all generated ids.
 
-        If the parser stopped at a tool call that is not in the message, a stop token takes the place of that call.
+        If the parser stopped at a surplus tool call, `ids` ends with the beginning of a call that the client never
+        sees. In a message without content, the first of `stop_ids` then takes the place of that beginning:
+
+            ids       <tool_call> ... </tool_call> <tool_call> ...
+            result    <tool_call> ... </tool_call> <|im_end|>
         """
-        end = self._tokens_by_call_count.get(len(self._calls))
-        if self._parser.stopped and end and not self._content:
-            return [*self.ids[:end], *stop_ids[:1]]
+        last_call_end = self._tokens_by_call_count.get(len(self._calls))
+        if self._parser.stopped and last_call_end and not self._content:
+            return [*self.ids[:last_call_end], *stop_ids[:1]]
         return self.ids
 
     @property
@@ -187,7 +199,7 @@ class ChoiceOutput:
         detokenizer = self._detokenizer
         token_bytes = self._token_bytes
         marker = self._markers.get(token)
-        if marker:
+        if marker:  # `detokenizer.finish` gives up the bytes that it has held back, which precede the marker.
             return parser.feed(detokenizer.finish()) + parser.feed_control_token(marker)
         if token in token_bytes.special_ids and self._request.skip_special_tokens:
             return parser.feed_control_token(token_bytes.spelling(token).decode())
@@ -215,7 +227,8 @@ class ChoiceOutput:
                 self._reasoning.append(delta.text)
                 self.reasoning_tokens = len(self.ids)
             elif isinstance(delta, ToolCallArguments):
-                self._calls[delta.index][1].append(delta.text)
+                _, arguments = self._calls[delta.index]
+                arguments.append(delta.text)
             else:
                 self._calls.append((delta, []))
 

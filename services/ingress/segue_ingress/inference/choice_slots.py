@@ -8,16 +8,20 @@ from segue.supervision import wait_until_set
 from segue_ingress.sharing import Budget
 from segue_ingress.tenants.quota import Quota
 
-# Looking for free slots periodically lets the tenant's new requests, which cannot wait, take them first.
+# A waiting choice polls for the slots that other requests free. New requests, which are refused if they find no slot,
+# thus get those slots first.
 _RETRY_S = 0.25
 
 
 class ChoiceSlots:
     """The slots of one request's running choices.
 
-    One choice runs in the slot that the request took at authentication. Each further choice borrows a slot from both
-    the tenant's `quota` and the ingress's `budget`. A request thus advances without any other request's help, so
-    requests cannot deadlock, and the deadlines of its running choices bound the wait for a slot.
+    A choice is one of the request's `n` answers. One choice runs in the slot that the request took at authentication.
+    Each further choice borrows a slot from both the tenant's concurrency limit (`quota`) and the ingress's own limit
+    (`budget`).
+
+    A request can thus always run one choice, so requests cannot deadlock. The wait for a slot needs no timeout,
+    because it ends at the latest when the request's running choices do.
     """
 
     def __init__(self, tenant: str, quota: Quota, budget: Budget) -> None:

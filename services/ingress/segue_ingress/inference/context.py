@@ -53,10 +53,12 @@ class ApiContext(HttpContext):
         return await self.directory.find(listed.name)
 
     async def wait_for_model(self, name: str | None, exchange: Exchange) -> ServedModel:
-        """Like `find_model`, but hold the request if a model without workers has no usable bundle.
+        """Like `find_model`, but wait if the model has neither workers nor a usable bundle.
 
-        Routers normally hold the requests for such a model, but this request cannot be tokenized. It waits here and
-        counts as demand, so that an autoscaler starts a worker, which publishes its bundle.
+        A request for a model without workers normally waits at a router. Without a bundle, it cannot be tokenized, so
+        it waits here instead. Meanwhile it counts in `demand`, the metrics from which an autoscaler starts a worker,
+        and that worker publishes its bundle. If there is still no bundle at the deadline, the request counts as shed,
+        which means refused for lack of workers.
         """
         name = self._model_name(name)
         listed = await self._find_listed(name, exchange)
@@ -67,7 +69,7 @@ class ApiContext(HttpContext):
                 raise
 
         memory = exchange.memory
-        self.demand.check_capacity(memory.tenant, listed.name)
+        self.demand.check_capacity(memory.tenant, listed.name)  # It raises if too many requests are waiting.
         with self.demand.in_flight(memory.tenant, listed.name, memory.size):
             await self.directory.wait_for_worker(name, self.settings.request_deadline_s)
         try:
@@ -112,6 +114,7 @@ class ApiContext(HttpContext):
         quota = self.tenants.quota(tenant)
         if generates:  # The prompt is not known yet, but a tenant that is over a limit need not upload it.
             quota.check_rates(prompt_tokens=0, headers=exchange.response.headers)
+        # The request takes two slots: one of its tenant's `concurrent_requests`, and one of the ingress's own.
         exchange.tenant_slot.enter_context(quota.request_slot(exchange.response.headers))
         if not polls:
             exchange.take_slot()

@@ -1,8 +1,12 @@
 """Count the requests for each model, from which an autoscaler sizes its workers, and limit the requests that are held.
 
 A request for a model without workers is held for the minutes that a worker needs to start, and keeps its slot and its
-memory meanwhile. If several models are served, held requests may therefore take only half of the slots and half of the
-memory. Each pair of a tenant and a model gets a `fair_share` of that half. Background responses have their own limits.
+memory meanwhile. If several models are served, held requests could lock out the requests for the other models. They may
+therefore take only half of the `max_requests` slots and half of the memory.
+
+Each pair of a tenant and a model gets a `fair_share` of that half, which is seven eighths of what the other pairs
+leave. A request beyond its share is shed, which means refused for lack of workers. Background responses count for the
+autoscaler, but have limits of their own.
 """
 
 from __future__ import annotations

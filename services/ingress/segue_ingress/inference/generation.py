@@ -5,11 +5,15 @@
 
 `api` holds the ingress's components, and `exchange` is the HTTP request with its response writer and its memory.
 
-Each choice is a separate request to the routers, and runs in its own task. Its tokens take this path:
+A request has `n` choices (answers) for each of its prompts. They are ordered by prompt, so with `n=2`, choices 0 and 1
+answer the first prompt, and choices 2 and 3 the second. Each choice is a separate request to the routers, and runs in
+its own task. Its tokens take this path:
 
     RouterClient.generate -> _ChoiceRun.add -> ChoiceOutput.feed -> on_event -> the client's socket
 
-That path runs for every token, and never waits.
+That path runs for every token, and never waits. Around it, this module charges the tenant's rate limits, sends
+keep-alives, and records the request's metrics and the facts for its log line. It also caches a finished chat's token
+ids for the chat's next turn.
 """
 
 from __future__ import annotations
@@ -88,6 +92,7 @@ async def _prepare(
     for prompt in prompts:
         if prompt.chat:
             _count_cache_lookup(api.metrics.counters, prompt.chat)
+        # `common` has the fields of the routers' request that all choices of this prompt share.
         common = build_router_request(request, prompt.ids, plan, grammar, model, tenant, api.settings)
         exchange.memory.add(request.n * choice_bytes(common))
         budget = await _plan_thinking(exchange, request, model, plan, common)
@@ -100,12 +105,13 @@ async def _prepare(
             request_id = f"{exchange.request_id}-{index}" if index else exchange.request_id
             routed = GenerationRequest(request_id=request_id, choice_index=choice_index)
             routed.MergeFrom(common)
+            # A router may refuse only the first choice for overload. That decides for the whole request.
             progress = Progress(routed, prompt.ids, admitted=index > 0)
             progress.received_at = exchange.response.flushed_at  # Until the first write, that is the time of arrival.
             output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, common.stop_token_ids, request_id, budget)
             choices.append(Choice(index, prompt, progress, output, shared_prompt, reported_ids))
 
-    api.demand.check_capacity(tenant.id, model.name)
+    api.demand.check_capacity(tenant.id, model.name)  # It raises if too many requests wait for a model's first worker.
     return Generation(api, exchange, tenant, request, model, plan, choices, images)
 
 
@@ -115,7 +121,8 @@ class Choice:
 
     Attributes:
         index: Its position among the choices of all the request's prompts.
-        progress: Tracks its tokens across routers.
+        prompt: Its prompt, as tokenized from the client's request.
+        progress: Tracks its tokens, attempts and cache hits across routers.
         output: Turns those tokens into events. During an event, it ends with the token that caused the event.
         shared_prompt: Coordinates the choices of one prompt, so that the prompt is prefilled once.
         reported_prompt_ids: The prompt's ids for the `segue` object, if the client asked for them.
@@ -131,7 +138,12 @@ class Choice:
 
 @dataclass(frozen=True)
 class Generation:
-    """A request that is ready to run once."""
+    """A request that is ready to run once.
+
+    Attributes:
+        plan: The expected shape of the answers, such as their reasoning markers and tools. It is not a router's plan.
+        images: The request's images, which are uploaded again if a worker finds them missing from the bucket.
+    """
 
     api: ApiContext
     exchange: Exchange
@@ -205,7 +217,11 @@ class Generation:
 
     @contextmanager
     def _count_demand(self) -> Iterator[None]:
-        """Count the request for the autoscaler during the block, and afterwards as shed or admitted."""
+        """Count the request in the autoscaler's metrics: as in flight during the block, and afterwards as ended.
+
+        It ends as shed if a choice was refused for lack of capacity or workers, and otherwise as admitted. If it was
+        neither shed nor submitted to a router, its end is not counted.
+        """
         try:
             with self.api.demand.in_flight(self.tenant.id, self.model.name, self.exchange.memory.size):
                 yield
@@ -235,7 +251,10 @@ class Generation:
         return [task.result() for task in tasks]
 
     async def _keep_alive(self, runs: Sequence[_ChoiceRun]) -> None:
-        """Send `KeepAlive` after each silent interval. Writes only record their time, so no token touches a timer."""
+        """Send `KeepAlive` whenever the stream has been silent for an interval.
+
+        Resetting a timer for every token would be slow. A write only sets `flushed_at`, which this loop checks.
+        """
         response = self.exchange.response
         interval_s = self.api.settings.stream_keep_alive_s
         await asyncio.sleep(interval_s)
@@ -259,9 +278,12 @@ class _ChoiceRun:
     Attributes:
         allowance: The request's access to its tenant's token limit.
         finished: Whether the choice's output is complete.
-        submitted_at: When the choice began, plus its wait for the tenant's limit. Times are `time.monotonic` seconds.
+        submitted_at: When the choice began. All three times are `time.monotonic` seconds.
         first_token_at: When its first token arrived, or 0 until then.
-        last_token_at: When its latest token arrived, plus its wait for the tenant's limit since.
+        last_token_at: When its latest token arrived.
+
+    The latency metrics are measured from `submitted_at` and `last_token_at`. They describe the cluster, so `slice`
+    moves both times forward by any wait for the tenant's own token limit.
     """
 
     generation: Generation
@@ -300,7 +322,8 @@ class _ChoiceRun:
             self.on_event(self.choice.index, event)
         self.generation.exchange.response.flush()
 
-    # The methods of `TokenSink`, which documents them
+    # The methods of `router_client.TokenSink`. Each slice runs inside `slice`, `start` precedes the answer's first
+    # token, and `add` takes each batch of tokens and returns False to end the answer.
 
     @property
     def blocked(self) -> bool:
@@ -315,7 +338,6 @@ class _ChoiceRun:
         timeout_s = self.generation.api.settings.request_deadline_s
         whole = self.choice.progress.request.non_preemptible
         async with self.allowance.slice(self.choice.index, max_tokens, timeout_s, whole=whole):
-            # The latency metrics describe the cluster, so they leave out the wait for a tenant's own limit.
             waited_s = time.monotonic() - asked_at
             if not self.first_token_at:
                 self.submitted_at += waited_s
@@ -357,7 +379,7 @@ class _ChoiceRun:
         self.emit(choice.output.feed(tokens, logprobs))
         # The output drops the tokens after a stop string, so they are not charged.
         self.allowance.charge(choice.index, len(choice.output.ids) - tokens_before)
-        return not choice.output.ended_by_text
+        return not choice.output.ended_by_text  # A worker does not notice a stop string or a surplus tool call.
 
     async def recover_images(self, prompt: TokenIds, digests: set[str]) -> TokenIds:
         return await self.generation.images.recover(self.generation.model.tokenizer, prompt, digests)
@@ -382,7 +404,7 @@ class _ChoiceRun:
         generation = self.generation
         chat = self.choice.prompt.whole_chat
         output = self.choice.output
-        if chat is None:
+        if chat is None:  # The prompt is plain text, or its ids are not exactly the chat's.
             return None
         tokenizer = generation.model.tokenizer
         scope = generation.model.cache_scope(generation.tenant.id)
@@ -422,7 +444,7 @@ async def _plan_thinking(
 
 
 def count_finished(metrics: RequestMetrics, model: str, finished: Finished) -> None:
-    """Add a choice's tokens, cache hits and refused call to the metrics."""
+    """Add a choice's tokens and cache hits to the metrics, and its last tool call if that was too ambiguous to run."""
     metrics.count_tokens(model, prompt=finished.prompt_tokens, generated=finished.completion_tokens)
     if finished.doubtful:
         metrics.counters.tool_calls_refused += 1
@@ -432,12 +454,14 @@ def count_finished(metrics: RequestMetrics, model: str, finished: Finished) -> N
 
 def choice_bytes(routed: GenerationRequest) -> int:
     """Estimate the memory that one choice needs before its output, beyond the prompt that it shares."""
-    prompt_logprobs = routed.output_start * routed.sampling.prompt_logprobs
-    request_bytes = routed.ByteSize() + routed.output_start * TOKEN_BYTES
+    prompt_tokens = routed.output_start
+    prompt_logprobs = prompt_tokens * routed.sampling.prompt_logprobs
+    request_bytes = routed.ByteSize() + prompt_tokens * TOKEN_BYTES
     return _BYTES_PER_CHOICE + request_bytes * _REQUEST_COPIES + prompt_logprobs * _BYTES_PER_LOGPROB
 
 
 def _count_cache_lookup(counters: RequestCounters, prompt: ChatPrompt) -> None:
+    """Count whether the ingress's token cache had the ids of an earlier turn of this chat."""
     if prompt.spliced_tokens:
         counters.token_cache_lookups["hit"] += 1
     elif any(message.role == "assistant" for message in prompt.conversation.messages):  # A first turn cannot hit.

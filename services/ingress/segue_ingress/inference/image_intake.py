@@ -8,8 +8,21 @@ body's parser makes an `ImagePart` of each image. Before the prompt is rendered,
 2. It identifies each image: it decodes the base64 text, and finds the file's digest and size.
 3. It asks the catalog to keep the files, and uploads any that the bucket lacks.
 
-Clients send every earlier screenshot again with each step. `ImageStore` remembers the results of steps 2 and 3, so such
-an image costs only one hash of its text and two lookups.
+The catalog keeps a file only for a while, so step 3 is also needed for images that were uploaded earlier.
+
+Agents send every earlier screenshot again with each request. `ImageStore` caches the results of steps 2 and 3, so such
+an image costs only one hash of its text and two lookups. `recall` returns one of these entries, or None:
+
+    key                        entry       meaning
+    hash of the base64 text    `Image`     the file's digest and size
+                               `Rejected`  the text is no usable image
+    the file's digest          `Kept`      the catalog has confirmed the file, and `covers` says if that is still enough
+                               `Lost`      the catalog or a worker has found the file missing from the bucket
+                               `Rejected`  the file's pixels cannot be decoded
+
+A part's `data` is the base64 text at first, and the file's bytes once `_read` has decoded it. It is empty if the image
+comes from a stored response, or if the request has dropped the data to save memory. `leave_out` replaces a part with a
+note. For an image in the user's new message, it may raise a 400 instead.
 """
 
 from __future__ import annotations
@@ -52,8 +65,10 @@ class RequestImages:
     """The images of one request.
 
     Attributes:
-        parts: The images in the conversation's order. A part from a stored response has an `Image` but no data.
-        stored_within_s: The longest time until a stored response that names them is written, or 0 if there is none.
+        parts: The images in the conversation's order. A part from a stored response already has an `Image`, and its
+            `characters`, the length of its text in the request's body, is 0.
+        stored_within_s: If the response will be stored, the longest time until then. The stored response refers to the
+            images, so the catalog must keep them that long. It is 0 if the response will not be stored.
         quota_bytes: The tenant's quota for stored responses.
     """
 
@@ -68,7 +83,7 @@ class RequestImages:
         return tenancy.owner(self.tenant.salt)
 
     async def resolve(
-        self, exchange: Exchange, model: str | None, *, counting: bool = False, ask: bool = False
+        self, exchange: Exchange, model: str | None, *, counting: bool = False, reconfirm: bool = False
     ) -> None:
         """Set each part's `shown`, and upload the files that the bucket lacks.
 
@@ -76,7 +91,7 @@ class RequestImages:
             exchange: The request.
             model: The name of its model.
             counting: Whether only tokens are counted, for which the catalog is not called.
-            ask: Whether to ask the catalog even about images that it has recently confirmed.
+            reconfirm: Whether to ask the catalog even about images that it has recently confirmed.
 
         Raises:
             ApiError: 400 as `leave_out`, 404 for an unknown model, 429 over the quota, 503 during an outage.
@@ -98,7 +113,7 @@ class RequestImages:
                     # An upload checks that the pixels decode. Counting uploads nothing, so it has to check that here.
                     await exchange.run_while_connected(self._identify(exchange, self.parts[dropped:], decode=counting))
                     if not counting:
-                        await exchange.run_while_connected(self._keep(ask=ask))
+                        await exchange.run_while_connected(self._keep(reconfirm=reconfirm))
             except TimeoutError:
                 raise unavailable(f"The images were not stored within {_TIMEOUT_S:g} s: retry later.") from None
         exchange.name_ignored(*(part.path for part in self.parts if isinstance(part.shown, str)))
@@ -109,7 +124,7 @@ class RequestImages:
             exchange.drop_images()
 
     async def renew(self) -> None:
-        """Before a response is stored, ask the catalog to keep those of its images that it has not just confirmed."""
+        """Ask the catalog again to keep the images, before the response is stored. Errors are ignored."""
         with suppress(ApiError):
             await self._keep()
 
@@ -131,14 +146,19 @@ class RequestImages:
         await self._replace(lost)
 
         note = await tokenizer.encode(image_note(_LOST))
+        # `_replace` has left out the images without data. Their tokens are replaced from the last to the first, so that
+        # the earlier positions stay valid. A note is cut to its image's length, because a longer prompt might not fit.
         gone = digests - self._shown().keys()
         for start, end, image in reversed(find_image_spans(prompt)):
             if image.digest in gone:
-                prompt = prompt[:start] + note[: end - start] + prompt[end:]  # A longer prompt might not fit.
+                prompt = prompt[:start] + note[: end - start] + prompt[end:]
         return prompt
 
     def _leave_out_oldest(self) -> int:
-        """Leave out the oldest images if there are too many, and return their number. Raises as `leave_out` does."""
+        """Leave out the oldest images if there are too many, and return their number. Raises as `leave_out` does.
+
+        With a limit of 100, a conversation of 101 to 150 images loses its first 50, and one of 151 its first 100.
+        """
         excess = max(0, len(self.parts) - MAX_IMAGES)
         new = sum(part.is_new for part in self.parts)
         rounded_up = math.ceil(excess / _DROP_STEP) * _DROP_STEP
@@ -152,6 +172,7 @@ class RequestImages:
 
     def _shown(self) -> dict[str, ImagePart]:
         """Return a part for each image that the model sees, by digest. A part that came with its data is preferred."""
+        # Parts from stored responses sort first, so a part from this request overwrites them in the dictionary.
         parts = sorted(self.parts, key=lambda part: part.characters)
         return {part.shown.digest: part for part in parts if isinstance(part.shown, Image)}
 
@@ -181,7 +202,10 @@ class RequestImages:
                 part.shown = found
 
     async def _read(self, exchange: Exchange, part: ImagePart, *, decode: bool) -> Image | Rejected:
-        """Return the identity of the image in a part's text, or why it is bad. The part keeps the file instead."""
+        """Return the digest and size of the image in a part's text, or why it is bad.
+
+        For a good image, the file replaces the longer text in `part.data`, and the saved memory is given back.
+        """
         try:
             file = await _file_of(part)
             size = await self.api.image_decoder.measure(file, self.tenant.id, decode=decode)
@@ -191,8 +215,8 @@ class RequestImages:
         part.data = file
         return Image(await offload(partial(tenancy.image_digest, self.tenant.salt, file)), *size)
 
-    async def _keep(self, *, ask: bool = False) -> None:
-        """Have the catalog keep all shown images, and upload the files that it lacks. `ask` is as in `resolve`."""
+    async def _keep(self, *, reconfirm: bool = False) -> None:
+        """Have the catalog keep all shown images, and upload the files that it lacks. See `resolve`."""
         store = self.api.image_store
         parts = self._shown()
         missing = set[str]()  # Known to be absent from the bucket.
@@ -201,7 +225,7 @@ class RequestImages:
         for digest, part in parts.items():
             state = store.recall(self._owner, digest)
             if isinstance(state, Kept):
-                if ask or not state.covers(self.stored_within_s):
+                if reconfirm or not state.covers(self.stored_within_s):
                     due.add(digest)
             elif not part.data:
                 due.add(digest)
@@ -244,6 +268,7 @@ class RequestImages:
                 await store.keep(self._request([ImageFile(digest=digest, data=file)]), _UPLOAD_TIMEOUT_S)
 
     def _leave_out(self, digest: str, reason: str) -> None:
+        """Leave out every occurrence of an image. Only the last `MAX_IMAGES` parts can still be shown."""
         for part in self.parts[-MAX_IMAGES:]:
             if isinstance(part.shown, Image) and part.shown.digest == digest:
                 leave_out(part, reason)

@@ -3,6 +3,12 @@
 `generation.prepare` calls `plan_output` once for each chat. The resulting `OutputPlan` says whether the answer may
 reason, which tools it may call, and which markers, such as `<think>` and `<tool_call>`, delimit those parts. Both the
 grammar that workers enforce and the parser of the output are built from it.
+
+The model's `CallFormat` describes its syntax for tool calls. Three of its fields matter here:
+
+- `channels`: An answer is a series of messages whose headers give their kind, as in gpt-oss's Harmony format.
+- `content_opening`: The text that the model writes before its content, such as the header of the final message.
+- `reasoning_recurs`: Reasoning may begin anywhere in an answer, even if the prompt has closed it.
 """
 
 from __future__ import annotations
@@ -21,10 +27,12 @@ from segue_ingress.parsing.quotation import Quotation
 from segue_ingress.tokenizing.chat_prompt import ChatPrompt
 from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 
-# Templates write names without escaping them.
+# Templates write a tool's name without escaping it, so only these characters are allowed.
 _TOOL_NAME = re.compile(r"(?! )[\w .:/@$-]{1,256}(?<! )")
 _PROMPT_END_CHARACTERS = 64
-_RESULT_MARKERS = ("<tool_response>", "</tool_response>")  # Qwen's are not special, so nothing else would drop them.
+# A model may write these by mistake. In Qwen's tokenizer they are not special tokens, so only as markers are they
+# dropped from the answer.
+_RESULT_MARKERS = ("<tool_response>", "</tool_response>")
 
 _ReasoningState = Literal["not_begun", "open", "closed"]
 
@@ -54,7 +62,7 @@ def plan_output(
         continued_text = conversation.messages[-1].content
 
     reasoning = tokenizer.reasoning_format
-    state = reasoning and _reasoning_state(reasoning, call_format, prompt)
+    state = _reasoning_state(reasoning, call_format, prompt) if reasoning else None  # None: the model never reasons.
 
     markers: list[str] = []
     if conversation.tools or call_format.channels:
@@ -80,9 +88,10 @@ def plan_output(
         call_format=call_format,
         reasoning=reasoning,
         reasoning_open=state == "open",
-        open_quotation=Quotation(continued_text).opening(),
+        open_quotation=Quotation(continued_text).opening(),  # A code fence or span that the continued text leaves open.
         marker_ids=ids,
-        # llguidance also takes added tokens in angle brackets for special ones.
+        # The grammar library llguidance tells a marker's token from the same characters in plain text only if the token
+        # is special or in angle brackets. These are the other markers.
         textual_markers=tuple(marker for marker in ids if marker[0] != "<" and ids[marker] not in special_ids),
     )
 

@@ -40,7 +40,7 @@ class Prompt:
 
     @property
     def whole_chat(self) -> ChatPrompt | None:
-        """The chat, unless the worker sees other (truncated) ids than the chat's."""
+        """The chat, or None if `ids` are not exactly its ids, because they were truncated or got a BOS token."""
         return self.chat if self.chat is not None and self.chat.ids is self.ids else None
 
     @property
@@ -74,6 +74,7 @@ async def tokenize_input(
         scope = model.cache_scope(tenant.id)
         meter = PromptMeter(limit, param, memory)
         schema = request.constraint if isinstance(request.constraint, JsonSchema) else None
+        # The prompt shows the model the answer's JSON schema, unless that allows any object.
         conversation = replace(request.input, output_schema=None if schema == ANY_OBJECT else schema)
         try:
             chat = await build_chat_prompt(tokenizer, api.token_cache, scope, conversation, meter)
@@ -82,6 +83,7 @@ async def tokenize_input(
         ids = TokenIds(tokenizer.bos_ids) + chat.ids if request.add_special_tokens else chat.ids
         return [Prompt(_truncate(ids, request, model.max_context), chat)]
 
+    # Only `encode_prompt` adds the BOS token. For a text prompt, None means the same as True.
     encode = tokenizer.encode if request.add_special_tokens is False else tokenizer.encode_prompt
     prompts: list[Prompt] = []
     for prompt in request.input:

@@ -66,7 +66,8 @@ def build_router_request(
 def _is_non_preemptible(request: InferenceRequest, plan: OutputPlan, sampling: Sampling, model: ServedModel) -> bool:
     """Return whether the request uses a feature that one of the model's workers cannot resume exactly and quickly."""
     used = {
-        SamplingFeature.GRAMMAR: plan.fully_constrained,  # A resume does not slow the grammar of strict tools.
+        # Only a grammar for the whole answer counts. One that constrains just the calls of strict tools resumes fast.
+        SamplingFeature.GRAMMAR: plan.fully_constrained,
         SamplingFeature.PENALTIES: bool(sampling.presence_penalty or sampling.frequency_penalty),
         SamplingFeature.SEED: request.seed is not None and sampling.temperature > 0,
     }

@@ -19,7 +19,7 @@ def serving_details(progress: Progress, spliced_tokens: int, ttft_s: float, tota
 
     Args:
         progress: The choice's attempts and cache hits.
-        spliced_tokens: As in `Prompt.spliced_tokens`.
+        spliced_tokens: The prompt's tokens up to the last earlier answer whose generated ids were reused.
         ttft_s: The time from the choice's submission to its first token.
         total_s: The time from its submission to its end.
     """

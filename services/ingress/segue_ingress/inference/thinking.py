@@ -34,7 +34,8 @@ class ThinkingBudget:
         tokens: The most tokens of all blocks of reasoning together.
         last_position: The length of the output at which reasoning must end, to leave tokens for the answer.
         closing: The tokens that end a block of reasoning.
-        final_closing: Replaces `closing` if the model reasons again. It also begins the content, if the format can.
+        final_closing: Replaces `closing` if the model reasons again after its reasoning was closed. If the model's
+            format has a text that opens the content, that text follows, so that the model cannot reason a third time.
     """
 
     tokens: int
@@ -44,14 +45,24 @@ class ThinkingBudget:
 
 
 async def plan_budget(tokenizer: ModelTokenizer, plan: OutputPlan, tokens: int, output_limit: int) -> ThinkingBudget:
-    """Return the budget of a plan that has reasoning. Raises as `ModelTokenizer.encode` does."""
+    """Return a request's thinking budget. Raises as `ModelTokenizer.encode` does.
+
+    With an output limit of 800 and `</think>` as one token, the reasoning must end at position 800 - 100 - 1 = 699.
+
+    Args:
+        tokenizer: The model's tokenizer.
+        plan: The answer's format. Its `reasoning` has the markers around reasoning and must be set, and its
+            `marker_ids` has the ids of the markers that are single tokens.
+        tokens: The client's limit on reasoning.
+        output_limit: The most tokens of the whole output.
+    """
     assert plan.reasoning is not None
 
     async def encode(text: str) -> tuple[int, ...]:
         return (plan.marker_ids[text],) if text in plan.marker_ids else tuple(await tokenizer.encode(text))
 
     end = plan.reasoning.end
-    opening = "" if plan.forced else plan.call_format.content_opening
+    opening = "" if plan.forced else plan.call_format.content_opening  # A forced answer has only tool calls.
     closing = await encode(end)
     last_position = output_limit - output_limit // _ANSWER_DIVISOR - len(closing)
     final_closing = await encode(end + opening) if opening else closing
@@ -120,7 +131,10 @@ class ThinkingMeter:
 
 
 def _prefixes(marker: str, plan: OutputPlan) -> list[bytes]:
-    """Return the texts with which an output can end in the middle of a marker."""
-    first = find_markers(marker)[0]
+    """Return the texts with which an output can end in the middle of a marker.
+
+    For `</think>`, these are `<`, `</` and so on up to `</think`. If the marker is a single token, there are none.
+    """
+    first = find_markers(marker)[0]  # A marker may consist of several tags, of which this is the first.
     shortest = len(first) if first in plan.marker_ids else 1  # An output cannot end inside a single token.
     return [marker[:end].encode() for end in range(shortest, len(marker))]

@@ -38,7 +38,7 @@ from segue_ingress.openai.logprobs import chat_logprobs, prompt_logprobs
 async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Generate the assistant's next message. Return None if the response was streamed."""
     tenant = api.authenticate(exchange, generates=True)
-    body = await exchange.admit(ChatBody)
+    body = await exchange.read_json(ChatBody)
     images = await take_images(api, exchange, tenant, body.model)
     request = await exchange.offload(body.to_request)
     generation = await prepare(api, exchange, tenant, request, images)

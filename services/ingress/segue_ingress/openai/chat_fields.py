@@ -176,6 +176,7 @@ class ChatMessage(Body):
 
 def check_new_chat_message(messages: Sequence[ChatMessage]) -> None:
     """Refuse a chat whose newest user message has media that the model cannot see. In older ones it becomes a note."""
+    # An empty list of parts counts as missing content, which is refused too.
     check_new_message("messages", ((_ROLES[m.role], None if m.content == [] else m.content) for m in messages))
 
 
@@ -308,6 +309,7 @@ class ChatBody(GenerationBody, TemplateFields):
 
     def _tool_choice(self) -> tuple[ToolChoice, list[str] | None]:
         """Return the tool choice, and the names of the tools to which the request restricts it, if it does."""
+        # `function_call` is the legacy form of `tool_choice`, and applies only if that has its default.
         choice = self.function_call if self.function_call and self.tool_choice == "auto" else self.tool_choice
         match choice:
             case ChatToolChoice(type="allowed_tools", allowed_tools=AllowedTools(mode=mode, tools=tools)):

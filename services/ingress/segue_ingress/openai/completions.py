@@ -105,7 +105,7 @@ class CompletionBody(GenerationBody):
 async def create_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Continue one or more prompts. Return None if the response was streamed."""
     tenant = api.authenticate(exchange, generates=True)
-    body = await exchange.admit(CompletionBody)
+    body = await exchange.read_json(CompletionBody)
     generation = await prepare(api, exchange, tenant, body.to_request())
     header = response_header(exchange, generation, "cmpl", "text_completion")
     text_format = _CompletionFormat(body, generation, await _echoes(body, generation, exchange.memory))
@@ -142,6 +142,7 @@ class _CompletionFormat:
     def __init__(self, body: CompletionBody, generation: Generation, echoes: Sequence[str]) -> None:
         self._body = body
         self._prompts = generation.prompts
+        # `generation.prompts` has an entry for each generated choice, whereas `_prompt_ids` has one for each prompt.
         returned = generation.prompts[:: body.generated_per_prompt] if body.return_token_ids else []
         self._prompt_ids = [prompt.unpack(generation.exchange.memory) for prompt in returned]
         self._token_bytes = generation.model.tokenizer.token_bytes
@@ -164,7 +165,7 @@ class _CompletionFormat:
         if not (self._body.echo or self._body.return_token_ids):
             return None
         logprobs = started.prompt_logprobs
-        return await offload(lambda: self._from_start(index, "", logprobs), inline=not logprobs)
+        return await offload(lambda: self._from_start(index, generated="", logprobs=logprobs), inline=not logprobs)
 
     def delta(self, delta: Delta) -> Json:
         assert isinstance(delta, TextDelta)  # Only a chat's output is parsed.
@@ -189,12 +190,15 @@ class _CompletionFormat:
         return choice
 
     def _from_start(self, index: int, generated: str, logprobs: Sequence[Logprob]) -> Json:
-        """Return a choice from its start. With `echo`, `logprobs` begins at the prompt's second token."""
+        """Return a whole choice or a stream's first chunk: the echoed prompt, if requested, and the `generated` text.
+
+        With `echo`, `logprobs` begins at the prompt's second token, because the first token has no probability.
+        """
         body = self._body
         ids = self._prompts[index].ids
         choice: Json = {"text": self._echoes[index] + generated, "logprobs": None}
         if body.logprobs is not None and body.echo:
-            first = Logprob(ids[0], self._token_bytes.spelling(ids[0]), 0.0)
+            first = Logprob(id=ids[0], data=self._token_bytes.spelling(ids[0]), logprob=0.0)
             # A BOS token that the ingress has added is in the list of tokens, but not in the echoed text.
             added_bos = ids[0] in self._token_bytes.special_ids and not choice["text"].startswith(first.text)
             choice["logprobs"] = self._logprobs[index].format_echo(first, logprobs, first_is_shown=not added_bos)

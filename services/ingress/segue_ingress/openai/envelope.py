@@ -1,7 +1,10 @@
 """The parts of a response that chats and completions share: its header fields, its usage, and its stream of chunks.
 
 A chunk is one server-sent event of OpenAI's API, and has nothing to do with KV cache. `ChunkStream` sends one for each
-event of a generation, and a `ChunkFormat` supplies the fields in which the two APIs differ.
+event of a running request (`Generation`), and a `ChunkFormat` supplies the fields in which the two APIs differ.
+
+Each choice's events are `Started`, then deltas (pieces of text, reasoning or a tool call), and then `Finished`.
+`KeepAlive` events fill long silences.
 """
 
 from __future__ import annotations
@@ -141,18 +144,20 @@ class ChunkStream:
     def _on_event(self, index: int, event: Event) -> None:
         state = self._choices[index]
         match event:
+            # The fast path, for a delta of the same type as the one before it.
             case TextDelta() | ReasoningDelta() | ToolCallArguments() if type(event) is state.kind and state.template:
                 self._response.add_text(state.template, event.text)
             case Started():
                 pass  # `_open` has sent its chunk.
             case KeepAlive() if self._body.stream_options.include_usage:
-                # Benchmark tools ask for usage, and take any choice for a token. Other clients may read `choices[0]`.
-                self._response.add_event(self._chunk(index, []))
+                # This chunk has no choices, because benchmark tools, which ask for usage, would count one as a token.
+                self._response.add_event(self._chunk(index, choices=[]))
             case KeepAlive():
+                # A client that does not ask for usage may read `choices[0]` of every chunk, so it gets an empty choice.
                 self._send(index, self._chunks.keep_alive(index))
             case Finished():
                 self._send(index, self._chunks.closing(event))
-            case _:
+            case _:  # Any other delta is encoded in full, and becomes the template for the deltas after it.
                 self._send(index, self._chunks.delta(event))
                 state.kind = type(event)
                 state.template = self._template(index, event)
@@ -169,6 +174,7 @@ class ChunkStream:
             self._response.add_event(self._chunk(index, [self._choice(index, fields)]))
 
     def _choice(self, index: int, fields: Json) -> Json:
+        """Return a chunk's choice with the unreported tokens' ids and log probabilities, and mark those as reported."""
         state = self._choices[index]
         output = self._generation.choices[index].output
         choice = {"index": index, "logprobs": None, "finish_reason": None, **fields}
@@ -181,6 +187,7 @@ class ChunkStream:
         return choice
 
     def _chunk(self, index: int, choices: list[Json]) -> Json:
+        """Return a whole chunk. The first call uses up `first_fields`."""
         choice = self._generation.choices[index]
         options = self._body.stream_options
         chunk = {**self._header, "choices": choices, **self._first_fields}

@@ -13,13 +13,13 @@ async def list_models(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """List the models that this ingress serves."""
     api.authenticate(exchange)
     models = api.directory.list_models()
-    page = {
+    pagination = {  # Anthropic's clients expect these fields.
         "has_more": False,
         "first_id": models[0].name if models else None,
         "last_id": models[-1].name if models else None,
     }
     data = list(map(_model_object, models, await api.directory.text_only_reasons(models)))
-    return JsonResponse({"object": "list", "data": data, **page})
+    return JsonResponse({"object": "list", "data": data, **pagination})
 
 
 async def get_model(api: ApiContext, exchange: Exchange) -> JsonResponse:
@@ -31,9 +31,20 @@ async def get_model(api: ApiContext, exchange: Exchange) -> JsonResponse:
 
 
 def _model_object(model: ListedModel, text_only_reason: str | None) -> dict[str, object]:
-    """Describe a model. `text_only_reason` is empty if it takes images, and None until its tokenizer is loaded."""
+    """Describe a model.
+
+    Args:
+        model: The model.
+        text_only_reason: One of three values:
+
+            - A text: the model takes no images, for this reason.
+            - "": the model takes images.
+            - None: that is unknown until the model's tokenizer is loaded, so the modalities are left out.
+    """
+    knows_modalities = text_only_reason is not None
     inputs = ["text"] if text_only_reason else ["text", "image"]
-    # OpenAI's API has no such field, so clients read OpenRouter's. Anthropic's `capabilities` is valid only in full.
+    # OpenAI's model object cannot say whether a model takes images, so clients read OpenRouter's field `architecture`.
+    # Anthropic's field `capabilities` could say it, but would have to describe all other capabilities too.
     modalities = {"architecture": {"input_modalities": inputs, "output_modalities": ["text"]}}
     return {
         "id": model.name,
@@ -49,7 +60,7 @@ def _model_object(model: ListedModel, text_only_reason: str | None) -> dict[str,
         "lifecycle": "active",
         "max_input_tokens": model.max_context,
         "max_tokens": model.max_context,
-        **({} if text_only_reason is None else modalities),
+        **(modalities if knows_modalities else {}),
         "segue": {
             "max_context": model.max_context,
             "fingerprints": list(model.fingerprints),

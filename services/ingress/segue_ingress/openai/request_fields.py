@@ -1,4 +1,7 @@
-"""The request fields that chats and completions share. `http.fields` explains the rule that they follow.
+"""The request fields that chats and completions share. Their annotations come from `http.fields`:
+
+- `Metadata` is accepted and has no effect, and `Items` is a list.
+- `unsupported` refuses a field with a 400, unless its value asks for nothing.
 
 To add a field, follow "Add a request field" in services/ingress/README.md.
 """

@@ -65,7 +65,7 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     For a chat, `spliced_tokens` is the position at which the last earlier answer ends whose generated ids were reused.
     """
     tenant = api.authenticate(exchange)
-    body = await exchange.admit(TokenizeBody)
+    body = await exchange.read_json(TokenizeBody)
     model = await api.find_model(body.model, exchange)
     await take_images(api, exchange, tenant, body.model, counting=True)
     request = await exchange.offload(body.to_request)
@@ -92,7 +92,7 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
 async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """Return the text of token ids, including special tokens, and the template's marker for an image's ids."""
     api.authenticate(exchange)
-    body = await exchange.admit(DetokenizeBody)
+    body = await exchange.read_json(DetokenizeBody)
     model = await api.find_model(body.model, exchange)
 
     # An image is a sequence of ids beyond the vocabulary. Replacing from the end keeps the earlier positions valid.

@@ -26,7 +26,8 @@ class History:
 
     Attributes:
         items: Its items, each with a unique id.
-        turn: The stored token ids of its beginning. Reusing them keeps the prompt's prefix in the KV cache.
+        turn: The token ids of an earlier response's prompt and answer, if they were stored. The new prompt begins with
+            these ids, because tokenizing the same text again could give other ids and miss the prefix cache.
     """
 
     items: list[Json]
@@ -89,7 +90,8 @@ async def _load_referenced(records: TenantRecords, item_ids: Sequence[str]) -> _
     found: dict[str, Json] = {}
     turn = None
     reads = 0
-    # The newest response normally holds all earlier items too, so one read is enough.
+    # The references are resolved from the newest to the oldest. The newest response normally holds all earlier items
+    # too, so one read is enough. The items and the token ids that were found first take precedence.
     for item_id in reversed(item_ids):
         if item_id in found:
             continue
@@ -111,10 +113,11 @@ async def _load_referenced(records: TenantRecords, item_ids: Sequence[str]) -> _
 def _extend(
     earlier: Sequence[Json], inputs: Sequence[InputItem], referenced: Mapping[str, Json], response_id: str
 ) -> list[Json]:
+    """Return the earlier items followed by the inputs, with references resolved and with a unique id for each."""
     items = {item["id"]: item for item in earlier}
     for entry in inputs:
         item = referenced[entry.id] if isinstance(entry, ItemReference) else entry.to_json()
-        # Some clients give all items the same placeholder id, but the pages of `input_items` need unique ones.
+        # Some clients give all items the same placeholder id, but GET .../input_items paginates by id.
         if not item.get("id") or item["id"] in items:
             item = item | {"id": new_item_id(item["type"], response_id)}
         items[item["id"]] = item

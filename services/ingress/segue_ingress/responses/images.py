@@ -22,8 +22,11 @@ from segue_ingress.tenants import Tenant
 class ItemImages(RequestImages):
     """The stored and new images of some items. `resolve` and `renew` change the items in place.
 
-    An image that has been found lost is therefore a note in all later turns. `stored` says whether the response will be
-    stored, in which case the catalog must keep its images at least until then.
+    An entry is the JSON of one image within an item. A new image's entry holds the parsed `ImagePart` under the key
+    `pending`. Once resolved, the entry is either a reference to the uploaded file or a text note. The items are stored
+    in that form, so an image that has been found lost is a note in all later turns.
+
+    `stored` says whether the response will be stored. If so, the catalog must keep the images at least until then.
     """
 
     def __init__(self, api: ApiContext, tenant: Tenant, items: Iterable[Json], *, stored: bool) -> None:
@@ -33,9 +36,9 @@ class ItemImages(RequestImages):
         super().__init__(api, tenant, parts, stored_within_s, quota_bytes(api, tenant))
 
     async def resolve(
-        self, exchange: Exchange, model: str | None, *, counting: bool = False, ask: bool = False
+        self, exchange: Exchange, model: str | None, *, counting: bool = False, reconfirm: bool = False
     ) -> None:
-        await super().resolve(exchange, model, counting=counting, ask=ask)
+        await super().resolve(exchange, model, counting=counting, reconfirm=reconfirm)
         self._write_entries()
 
     async def renew(self) -> None:

@@ -8,6 +8,13 @@ here parse them, and `to_json` gives their full form, which output items have to
 
 That form is stored, listed by `input_items` and read by `to_messages`. An image appears in it as a `file_id` that holds
 its digest and size. The parser reads no `file_id`, so a client cannot refer to an image that way.
+
+The annotations come from `http.fields` and `http.omissions`:
+
+- `Metadata` is accepted and has no effect, and `Items` is a list.
+- `OrOmitted` with `omit_other_types` replaces an item or part of an unknown type with an `Omitted`, instead of refusing
+  the request. An omitted part becomes a short note for the model.
+- `keep_images` exempts images from that, and makes each an `ImagePart`, which `responses.images` resolves later.
 """
 
 from __future__ import annotations
@@ -151,6 +158,7 @@ class ItemReference(Body):
 
 
 def _default_type(item: object) -> object:
+    """Fill in a missing `type`. An item that has only an id is a reference, and any other is a message."""
     if not isinstance(item, dict) or item.get("type") is not None:
         return item
     has_only_id = item.keys() - {"type"} == {"id"}
@@ -202,7 +210,7 @@ AnyItem = Annotated[
 
 
 def role_and_content(item: AnyItem) -> tuple[str, object]:
-    """Describe an item for `check_new_message`."""
+    """Return an item's role, and its content if it is a message, from which `check_new_message` finds the newest."""
     if isinstance(item, MessageItem):
         return item.role, item.content
     if item.type.endswith("_output"):
@@ -276,6 +284,7 @@ def to_messages(instructions: str | None, items: Iterable[Json]) -> list[Message
 
 
 def _assistant_message(items: Iterable[Json]) -> Message:
+    """Merge adjacent messages, reasoning items and tool calls of the assistant into one chat message."""
     content = []
     reasoning = []
     calls = []

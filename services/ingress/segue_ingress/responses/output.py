@@ -10,8 +10,13 @@ The output is a list of items: reasoning, messages and tool calls. `routes` and 
 
 Only one item is open at a time. A response that is not streamed is built in the same way, and its events are dropped.
 
-Many clients show only a summary of reasoning. If one is requested, it repeats the reasoning, and the summary's events
-replace those of the content, because a client that reads both kinds would show the text twice.
+A tool call is one of two kinds of item. A `function_call` has JSON arguments. A `custom_tool_call` has free text as its
+`input`, which the model writes as the arguments `{"input": "..."}` and which is unwrapped here.
+
+Many clients show only a summary of reasoning. If the request asks for a summary, the item gets the whole reasoning as
+its summary. Only the summary's events are sent then, because a client that reads both kinds would show the text twice.
+
+Several rules exist for Codex, OpenAI's coding agent, which is a client of this API.
 """
 
 from __future__ import annotations
@@ -53,7 +58,7 @@ class OutputStyle:
 
     Attributes:
         targets: The tools by the names under which the model knows them.
-        has_output: False if the request only reads its prompt.
+        has_output: False if the request only has its prompt prefilled, to warm the prefix cache.
         has_reasoning: Whether reasoning is shown.
         summarizes_reasoning: Whether it is repeated as a summary.
         packs_reasoning: Whether it is repeated as `encrypted_content`.
@@ -151,7 +156,7 @@ class ResponseBuilder:
         return list(self._translate(event))
 
     def finish(self, finished: Finished, now_s: int, *, cancelled: bool = False) -> Iterator[Json]:
-        """Yield the events that `Finished` causes at the Unix time `now_s`."""
+        """Close the last item, yield its events, and complete `response` as of the Unix time `now_s`."""
         has_output = self._style.has_output and not cancelled
         cut_short = has_output and finished.finish_reason == "length"
         status = "incomplete" if cut_short or cancelled else "completed"
@@ -159,11 +164,14 @@ class ResponseBuilder:
             yield from self._ensure_open("message", role="assistant")
         yield from self._close(status)
 
-        # A doubtful call may have the wrong arguments, so no client must run it. The parser has left its JSON open.
+        # The last call is doubtful if the parser could not tell where its arguments end. No client must run it, so the
+        # parser has left its JSON unfinished, and the finish reason is "length".
         if finished.doubtful and "input" in self._output[-1]:
-            self._output[-1]["input"] = ""  # A custom tool's free text has no syntax that could be left open.
+            # It is a custom tool's call. Unfinished free text would look valid, so the text is removed.
+            self._output[-1]["input"] = ""
         elif finished.doubtful and cut_short:
-            # Codex ends its run at an incomplete response, but answers invalid arguments with an error.
+            # It is a function call. Codex would end its run at an incomplete response. In a completed response, it
+            # reports the invalid arguments to the model, which can then try again.
             cut_short = False
             status = "completed"
 
@@ -196,7 +204,7 @@ class ResponseBuilder:
         match event:
             case Started() | KeepAlive() if not self._started:
                 self._started = True
-                if self.response["status"] != "queued":
+                if self.response["status"] != "queued":  # A background response has sent this in `queued_events`.
                     yield self._event("created", response=self.response)
                 self.response = self.response | {"status": "in_progress"}
                 yield self._event("in_progress", response=self.response)
@@ -206,6 +214,7 @@ class ResponseBuilder:
                 yield from self._ensure_open("message", role="assistant")
                 yield from self._append(event.text)
             case ReasoningDelta() if not self._style.has_reasoning:
+                # The reasoning is hidden, so its log probabilities are skipped as well.
                 self._reported_logprobs = len(self._logprobs)
             case ReasoningDelta():
                 yield from self._ensure_open("reasoning", summary=[])
@@ -218,6 +227,7 @@ class ResponseBuilder:
                 yield from self.finish(event, int(time.time()))
 
     def _keep_alive(self) -> Json:
+        """Return an event that changes nothing: `response.in_progress`, or an empty delta if an item is open."""
         if self._item is None:
             # An agent's tools and instructions can be a megabyte, which the client has received already.
             return self._event("in_progress", response=self.response | {"tools": [], "instructions": None})
@@ -225,6 +235,7 @@ class ResponseBuilder:
         return self._delta("")
 
     def _ensure_open(self, item_type: str, **fields: object) -> Iterator[Json]:
+        """Open a message or a reasoning item with its content part, unless the open item is of that type."""
         if self._item is None or self._item.type != item_type:
             yield from self._open(item_type, content=[], **fields)
             assert self._item is not None
@@ -247,6 +258,7 @@ class ResponseBuilder:
         yield self._event("output_item.added", output_index=len(self._output), item=self._item.announced)
 
     def _append(self, text: str) -> Iterator[Json]:
+        """Add text to the open item, and yield its delta with the log probabilities that are not reported yet."""
         item = self._item
         assert item is not None
         item.pieces.append(text)
@@ -260,6 +272,7 @@ class ResponseBuilder:
             yield self._delta(unwrapped)
 
     def _delta(self, text: str, tokens: Sequence[Logprob] = ()) -> Json:
+        """Return the open item's delta event. A message also keeps the log probabilities for its final form."""
         item = self._item
         assert item is not None
         if item.type != "message":
@@ -269,7 +282,10 @@ class ResponseBuilder:
         return self._item_event("output_text.delta", delta=text, logprobs=logprobs)
 
     def _close(self, status: str) -> Iterator[Json]:
-        """Yield the events that end the open item, if there is one, and add the item to the output."""
+        """Yield the events that end the open item, if there is one, and add the item to the output.
+
+        `done` is the item's final form. The helper for the item's type fills in its content while it yields the events.
+        """
         item = self._item
         if item is None:
             return

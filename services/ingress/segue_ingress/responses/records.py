@@ -8,8 +8,10 @@ tokens. Handlers read and write records through `TenantRecords`. The stored form
     the conversation, as one line of JSON
     the token ids, as little-endian uint32
 
-Records outlive releases, so keys may be added but not changed. Rate limits count tokens, so a record's size is bounded
-by its tokens. Otherwise a tiny request could copy megabytes that never reach the prompt.
+Records outlive releases, so keys may be added but not changed.
+
+A record may be only as large as its number of tokens justifies. Rate limits count tokens, so without that bound a
+request with a tiny prompt could cheaply store megabytes of text that never reach the model.
 """
 
 from __future__ import annotations
@@ -80,7 +82,8 @@ class Record:
     Attributes:
         response: The response object that the client received.
         input: All items before the response's output, including those of earlier turns.
-        turn: The token ids of the input and the output.
+        turn: The token ids of the prompt and the output, with which the next turn's prompt begins. It is None if the
+            ids cannot be reused, or are not known yet.
         job: For a background response, everything that an ingress needs to generate it or to stream it again.
     """
 
@@ -101,7 +104,8 @@ class TenantRecords:
 
     Attributes:
         owner: The tenant's owner id, under which they are stored.
-        memory: Charged for the records that are read or written, or None if the caller has reserved their memory.
+        memory: The request's share of the ingress's memory, to which the records that are read or written are added.
+            It is None if the caller has reserved their memory.
     """
 
     store: ResponseStoreClient
@@ -116,7 +120,7 @@ class TenantRecords:
 
     @property
     def is_small(self) -> bool:
-        """Whether the request is known to hold so little that a pass over it may run on the event loop."""
+        """Whether the request is known to be so small that encoding and decoding need not leave the event loop."""
         return self.memory is not None and self.memory.is_small
 
     def put_request(self, response_id: str, body: bytes, job: bytes = b"") -> PutResponseRequest:
@@ -244,7 +248,7 @@ def _decode(body: bytes, job: bytes) -> Record:
 
 
 def _without_logprobs(item: Json) -> Json:
-    """Log probabilities are hundreds of times larger than their text, and every later turn would copy them."""
+    """Drop a message's log probabilities. They are hundreds of times its size, and every later turn would copy them."""
     if item["type"] != "message":
         return item
     return item | {"content": [output_text(part["text"]) for part in item["content"]]}
@@ -255,14 +259,14 @@ def _without_old_reasoning(items: list[Json], max_bytes: int) -> list[Json]:
 
     The limit is far more than the prompt can hold, so this affects only reasoning that the chat template leaves out.
     """
-    kept: list[Json] = []
+    newest_first: list[Json] = []
     for item in reversed(items):
         if item["type"] == "reasoning":
             item = {key: value for key, value in item.items() if key != "encrypted_content"}  # It repeats `content`.
             size = len(to_json([item["content"], item["summary"]]))
             if size > max_bytes:
-                kept.append(item | {"content": [], "summary": []})
+                newest_first.append(item | {"content": [], "summary": []})
                 continue
             max_bytes -= size
-        kept.append(item)
-    return kept[::-1]
+        newest_first.append(item)
+    return newest_first[::-1]

@@ -1,7 +1,12 @@
 """The body of POST /v1/responses. It has the same sampling fields and vLLM extensions as a chat.
 
-`routes` parses a `ResponsesBody`, and calls `to_request` once it has assembled the conversation. `http.fields` explains
-the markers `Metadata`, `Ignored` and `unsupported`.
+`routes` parses a `ResponsesBody`, and calls `to_request` once it has assembled the conversation (`History`) from the
+request's input and from stored responses. The annotations and checks come from `http.fields` and `http.omissions`:
+
+- `Metadata` is accepted and has no effect. `Ignored` and undeclared fields are named as ignored in a response header.
+- `unsupported` refuses a field with a 400, unless its value asks for nothing.
+- Media that Segue cannot serve and hosted tools, which the provider would run, are omitted while parsing, and `kept`
+  returns the rest. `check_new_message` and `check_forced_call` refuse a request that depends on an omitted object.
 
 The hints `text.verbosity` and `reasoning.context` are left undeclared, so that the response names them as ignored.
 Refusing them would lock out Codex, which sends them for each of its built-in model names.
@@ -119,7 +124,7 @@ class ReasoningOptions(Body):
 
 
 class PromptCacheOptions(Body):
-    prewarm: bool = False
+    prewarm: bool = False  # Only prefill the prompt, so that later requests find it in the prefix cache.
     mode: Metadata = None
     ttl: Metadata = None
     comparison_response_id: Metadata = None
@@ -216,7 +221,8 @@ class ResponsesBody(GenerationBody):
             has_output=not self.prompt_cache_options.prewarm,
             has_reasoning=self.include_reasoning,
             summarizes_reasoning=self.reasoning.requested_summary is not None,
-            # The AI SDK needs `encrypted_content`, but asks for it only from models that it knows.
+            # Without a stored response, Vercel's AI SDK needs `encrypted_content` to send the reasoning back. It asks
+            # for that field only from models that it knows, so it gets the field without asking.
             packs_reasoning=not self.store or _INCLUDE_PACKED_REASONING in self.include,
         )
 

@@ -37,7 +37,11 @@ async def create_response(api: ResponsesContext, exchange: Exchange) -> JsonResp
 
 
 async def _deliver(result: JsonResponse | Reader | None) -> JsonResponse | None:
-    """Run a reader, which can take hours. The function that made it has returned, which frees the body and history."""
+    """Stream from `result` if it is a `Reader`. Otherwise return it: a JSON response, or None after a finished stream.
+
+    A reader can run for hours. It runs here, after the function that made it has returned, so that the request's body
+    and history are freed first.
+    """
     if not isinstance(result, Reader):
         return result
     await result.stream()
@@ -46,11 +50,12 @@ async def _deliver(result: JsonResponse | Reader | None) -> JsonResponse | None:
 
 async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | Reader | None:
     tenant = api.authenticate(exchange, generates=True)
-    body = await exchange.admit(ResponsesBody)
+    body = await exchange.read_json(ResponsesBody)
     records = TenantRecords.of(api, tenant, exchange.memory)
     response_id = new_response_id()
 
-    # Assemble the conversation. Over the storage quota, a client that does not need its response stored is answered.
+    # Assemble the conversation. If the tenant's storage quota is full and the client does not rely on a stored
+    # response, start again with `store` off instead of refusing the request.
     not_stored_reason = None
     try:
         history, images = await _load_input(api, exchange, tenant, records, body, response_id)
@@ -61,8 +66,9 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
         body = body.model_copy(update={"store": False})
         history, images = await _load_input(api, exchange, tenant, records, body, response_id)
 
-    # Tokenize it, and prepare the generation.
-    if body.truncation == "auto":  # Truncating needs the tokenizer before `prepare` could wait for it.
+    # Tokenize it, and prepare the generation. With truncation, `fit_context` may call `prepare` for several shortened
+    # histories. It needs the model's tokenizer before the first such call, so the wait for the model comes first.
+    if body.truncation == "auto":
         await exchange.run_while_connected(api.wait_for_model(body.model, exchange))
     tokenize = partial(prepare, api, exchange, tenant, images=images)
     fitted = await fit_context(api, exchange, body, history, tokenize=tokenize, prompt_of=lambda made: made.prompts[0])
@@ -73,7 +79,7 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     style = body.output_style(fitted.tools)
 
     if body.background:
-        exchange.drop_images()
+        exchange.drop_images()  # They are uploaded, so their data can be freed.
         record = await background.accept(api, records, generation, Record(response, history.items, turn=None), style)
         if body.stream:
             return await Reader.of(api, exchange, records, record)
@@ -84,7 +90,7 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
 
     # The client may continue on another replica as soon as it sees the end, so the response is stored first.
     if body.store:
-        await images.renew()
+        await images.renew()  # The stored response refers to them, so the catalog must go on keeping them.
         not_stored_reason = await records.save(Record(builder.response, history.items, finished.turn_tokens))
     if not_stored_reason:
         builder.mark_not_stored(not_stored_reason)
@@ -104,8 +110,9 @@ async def _load_input(
         await records.check_quota()
     history = await load_history(records, body.previous_response_id, body.input_items, response_id)
     images = ItemImages(api, tenant, history.items, stored=body.store)
-    # A background response runs without the request, so it cannot upload an image that turns out to be missing.
-    await images.resolve(exchange, body.model, ask=body.background)
+    # A background response runs without the request's data, so it cannot upload an image that turns out to be missing.
+    # The catalog must therefore confirm all of its images now.
+    await images.resolve(exchange, body.model, reconfirm=body.background)
     return history, images
 
 
@@ -117,7 +124,8 @@ async def _generate(
             if body.stream:
                 _send(exchange, stream_event)
 
-    exchange.errors = ErrorFormat(ApiError.body, builder.error_events, last_data=DONE)
+    # If the stream fails from here on, its error events must continue the builder's sequence numbers.
+    exchange.errors = ErrorFormat(body=ApiError.body, events=builder.error_events, last_data=DONE)
     (finished,) = await generation.run(builder.response["id"], on_event, stream=bool(body.stream))
     return finished
 
@@ -138,7 +146,7 @@ def _send(exchange: Exchange, event: Json) -> None:
 async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """Count the prompt tokens of a request without running it."""
     tenant = api.authenticate(exchange)
-    body = await exchange.admit(ResponsesBody)
+    body = await exchange.read_json(ResponsesBody)
     model = await api.find_model(body.model, exchange)
     tokenize = partial(tokenize_input, api, exchange.memory, tenant, model, must_fit=body.truncation == "auto")
     records = TenantRecords.of(api, tenant, exchange.memory)
@@ -169,7 +177,7 @@ async def _retrieve(api: ResponsesContext, exchange: Exchange) -> JsonResponse |
     record = await records.load(response_id)
     if record.job is None:
         raise _refusal("stream", "only a background response can be streamed again")
-    after = query.get("starting_after") or "-1"
+    after = query.get("starting_after") or "-1"  # Events are numbered from 0.
     if not _SEQUENCE_NUMBER.fullmatch(after):
         raise _invalid_query("starting_after", after, "the sequence number of an event")
     return await Reader.of(api, exchange, records, record, int(after))

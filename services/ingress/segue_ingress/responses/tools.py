@@ -2,6 +2,9 @@
 
 As in vLLM, a tool in a namespace is shown to the model as `namespace__name`. A custom tool, whose input is free text,
 is shown as a function with the single string parameter `input`.
+
+Hosted tools, which the provider would run, are replaced with an `Omitted` while parsing, and `kept` returns the other
+tools. A field of the type `Metadata` is accepted without effect, and `unsupported` refuses one with a 400.
 """
 
 from __future__ import annotations
@@ -145,7 +148,7 @@ class ToolSet:
             for tool in members:
                 name = function_name(tool.name, namespace)
                 functions[name] = tool.as_function(name)
-                self.targets[name] = CallTarget(tool.name, namespace, isinstance(tool, CustomTool))
+                self.targets[name] = CallTarget(tool.name, namespace, custom=isinstance(tool, CustomTool))
         self.functions = list(functions.values())
 
 
@@ -205,8 +208,8 @@ class CustomInputStream:
 
     def __init__(self) -> None:
         self._pieces: list[str] = []
-        self._pending = ""
-        self._in_string = False
+        self._pending = ""  # The end of the arguments so far that could not be decoded yet.
+        self._in_string = False  # Whether the opening `{"input": "` has been read.
 
     @property
     def text(self) -> str:

@@ -1,11 +1,13 @@
 """Implement `truncation: "auto"`, which drops a conversation's oldest turns until the prompt fits the context.
 
-`routes` passes every request through `fit_context`. A cut is an index into the history's items. The items before it are
-dropped, apart from a few that the model needs (`cut_history`).
+`routes` passes every request through `fit_context`. The history is a list of items, such as messages, tool calls and
+tool outputs. A cut is an index into that list. The items before it are dropped, apart from a few that the model needs
+(`cut_history`).
 
 Each new cut changes the start of the prompt, and so costs a full prefill. Dropping just enough would do that on every
-turn. Cuts are therefore allowed only near the lines of a grid, which is measured from the history's start in thirds of
-the context. The first allowed cut that fits is used, and it stays the same while the history grows:
+turn. The history is therefore divided, from its start, by grid lines that are a third of the context apart. A cut is
+allowed at the first turn after each line. The earliest allowed cut that fits is used, and it stays the same while the
+history grows:
 
     grid            0           1           2           3           4        (thirds of the context)
     turns           |A  |B    |C   |D   |E    |F  |G      |H  |I      |J
@@ -109,19 +111,21 @@ async def fit_context(
         else:
             if is_last or len(prompt_of(fitted.tokenized).ids) + answer_tokens <= model.max_context:
                 return fitted
-        exchange.memory.shrink_to(reserved_bytes)
+        exchange.memory.shrink_to(reserved_bytes)  # Give back the memory that this failed try has reserved.
         return None
 
     return await _first_that_fits(cuts, try_cut)
 
 
 async def _first_that_fits(cuts: Sequence[int], try_cut: Callable[[int], Awaitable[Fitted[T] | None]]) -> Fitted[T]:
-    """Run a binary search. Most requests need no truncation, so the first cut, which drops nothing, is tried first."""
+    """Return the result of the earliest cut that fits, by binary search."""
     best = None
     low = 0
     high = len(cuts)
     while low < high:
-        middle = (low + high) // 2 if low else 0
+        # Most requests need no truncation, so the search begins with the first cut, which drops nothing.
+        is_first_try = low == 0
+        middle = 0 if is_first_try else (low + high) // 2
         fitted = await try_cut(cuts[middle])
         if fitted is None:
             low = middle + 1
@@ -164,12 +168,14 @@ def allowed_cuts(
     first_non_system = next((index for index, role in enumerate(roles) if role != "system"), 0)
     spacing = max(1, (capacity_bytes - offsets[first_non_system]) / _GRID_LINES_PER_CONTEXT)
     # Where each turn begins and where the last turn ends, in a unit in which the grid's lines are the whole numbers.
+    # With [0, 0.3, 0.8, 1.2, 1.6], there are four turns, and the one at 1.2 is the first after line 1.
     positions = [offsets[index] / spacing for index in (0, *starts, len(items))]
 
     cuts = {0}
-    for turn, start in enumerate(starts, 1):
+    for turn, start in enumerate(starts, 1):  # `starts` leaves out turn 0.
         is_first_after_line = int(positions[turn - 1]) < int(positions[turn])
-        # A turn that is longer than the spacing gets a cut before it too, or it would drag earlier turns along.
+        # A turn that is longer than the spacing gets a cut before it too. Otherwise it could be kept only together
+        # with the turns before it, with which it may not fit.
         is_long = positions[turn + 1] - positions[turn] >= 1
         if is_first_after_line or is_long:
             cuts.add(start)

@@ -4,20 +4,26 @@ Each per-minute limit is a token bucket that holds one minute's allowance and re
 its prompt at admission and for its output as it is generated. Nothing is charged for `max_tokens`, which is often the
 whole context.
 
-Many answers that run at once could then overdraw the bucket without bound. An answer therefore needs a grant of up to
-1,024 tokens before it may generate them, and gets it only if the bucket covers the unused part of all earlier grants.
-With a limit of 2,000 tokens per minute, a grant is 500 tokens:
+Many answers that run at once could then overdraw the bucket without bound. An answer therefore needs a grant, which is
+the permission to generate a quarter of the limit, or 1,024 tokens if that is less. A grant takes nothing from the
+bucket. It is given only if the bucket covers the unused part of all earlier grants. Here the limit is 2,000 tokens per
+minute, so a grant is 500 tokens, and six answers start at once:
 
     answer             1       2       3       4       5       6
     earlier grants     0       500     1,000   1,500   2,000   2,000
     1,990 in bucket    runs    runs    runs    runs    waits   waits
 
-So the bucket is overdrawn by at most one grant, plus the prompts that were admitted meanwhile. An answer that has used
-up its grant takes the next without interruption if it can. Otherwise it is throttled: its slice ends, and it holds
-nothing on a worker while it waits. A non-preemptible answer must not be interrupted, so it gets one grant for all.
+So the bucket is overdrawn by at most one grant, plus the prompts that were admitted meanwhile.
 
-Background responses yield to the tenant's other requests. They use only the upper half of each bucket, which shortens
-their bursts and leaves their steady rate as it is, and they have `concurrent_requests` of their own.
+An answer that has used up its grant takes the next without interruption if it can. Otherwise it is throttled: its slice
+ends, and it holds nothing on a worker while it waits. A non-preemptible answer must not be interrupted, so it gets a
+single grant for its whole output.
+
+Background responses yield to the tenant's other requests in three ways:
+
+- They must leave each bucket half full. That shortens their bursts, but not their steady rate, which is the refill.
+- They get a grant only if no other request waits for one.
+- They count against `concurrent_requests` separately, so they take no slot from the other requests.
 """
 
 from __future__ import annotations
@@ -52,12 +58,12 @@ class RateLimitCounters:
 
 
 class _Bucket:
-    """An allowance of `limit` units per minute. Without a limit, it counts nothing."""
+    """A token bucket of `limit` units that refills in one minute. If `limit` is None, it counts nothing."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.limit: int | None = None
         self._clock = clock
-        self._used = 0.0
+        self._used = 0.0  # The units that are missing from a full bucket. Above `limit`, the bucket is overdrawn.
         self._updated_at = clock()
 
     def set_limit(self, limit: int | None) -> None:
@@ -79,7 +85,10 @@ class _Bucket:
         return shortfall * _MINUTE_S / self.limit
 
     def needed_in_background(self, units: int) -> int:
-        """Return how many units must be available before a background response may take `units`."""
+        """Return how many units must be available before a background response may take `units`.
+
+        With a limit of 1,000, taking 100 needs 600, and taking 700 needs 1,000.
+        """
         if not self.limit:
             return units
         with_half_left = units + self.limit // 2
@@ -118,8 +127,8 @@ class _Grants:
         self.unused_tokens = 0
         # The waiting requests, each with an event that wakes it. The queues are served in this order.
         self._continuing: deque[asyncio.Event] = deque()  # Answers that have begun.
-        self._starting: deque[asyncio.Event] = deque()
-        self._background: deque[asyncio.Event] = deque()
+        self._starting: deque[asyncio.Event] = deque()  # Answers that wait for their first grant.
+        self._background: deque[asyncio.Event] = deque()  # Background responses, whether or not they have begun.
 
     @property
     def has_throttled_answers(self) -> bool:
@@ -138,8 +147,8 @@ class _Grants:
         return not waiting_ahead and self.wait_s(background=background) == 0
 
     def wait_s(self, *, background: bool) -> float:
-        """Return the seconds until the bucket covers the earlier grants. A background response needs a margin."""
-        margin = self.bucket.needed_in_background(0) if background else 0
+        """Return the seconds until the bucket covers the earlier grants, and for `background` half its limit too."""
+        margin = self.bucket.needed_in_background(units=0) if background else 0
         return self.bucket.wait_s(self.unused_tokens + margin)
 
     async def wait(self, *, begun: bool, background: bool) -> None:
@@ -287,7 +296,10 @@ class Quota:
             raise self._refusal("tokens", message, self.grants.wait_s(background=False)) from None
 
     def _rate_refusal(self, prompt_tokens: int, background: bool) -> ApiError | None:
-        """Return the error of the limit with the longest wait, so that a retry after that wait passes both limits."""
+        """Count and return the 429 for a request that a per-minute limit refuses now, or else return None.
+
+        If both limits refuse it, the error is that of the longer wait, so that a retry after that wait passes both.
+        """
         if self._tokens.limit is not None and prompt_tokens > self._tokens.limit:
             return self._refusal(
                 "tokens",
@@ -298,7 +310,8 @@ class Quota:
         requests = 1
         tokens = prompt_tokens
         if self.grants.has_throttled_answers:
-            # A new request would wait behind those answers, possibly until its deadline, so it is refused instead.
+            # A new request would wait behind those answers, possibly until its deadline. It is therefore admitted
+            # only if the bucket covers the earlier grants as well as its prompt.
             tokens += self.grants.unused_tokens
         if background:
             requests = self._requests.needed_in_background(requests)
@@ -331,7 +344,8 @@ class Quota:
 class Allowance:
     """One admitted request's access to its tenant's tokens per minute. Each running choice holds one grant.
 
-    A choice runs each slice inside `slice`. For each batch of tokens, it calls `allowed_tokens` and then `charge`.
+    A choice is one of the request's `n` answers. It runs each slice inside the context manager `slice`. For each batch
+    of tokens, it calls `allowed_tokens` and then `charge`.
 
     Attributes:
         output_tokens: The output that has been charged.
@@ -379,7 +393,10 @@ class Allowance:
         return self._unused_by_choice[choice]
 
     def charge(self, choice: int, tokens: int) -> None:
-        """Charge tokens that a choice has generated. Tokens that are inserted between slices come from no grant."""
+        """Charge a choice's new tokens to the bucket, and use up as much of its grant.
+
+        Between two slices, the choice has no grant. The tokens that a thinking budget inserts there are only charged.
+        """
         self.output_tokens += tokens
         self._grants.bucket.charge(tokens)
         from_grant = min(tokens, self._unused_by_choice.get(choice, 0))

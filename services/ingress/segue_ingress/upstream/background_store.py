@@ -114,7 +114,10 @@ class BackgroundStoreClient:
             raise self.failure("cancel", str(error)) from None
 
     async def read_one(self, position: pb.OutputPosition) -> pb.ReadBackgroundResponse:
-        """Read one response for a client. The call is repeated if the catalog's reply leaves the response out."""
+        """Read one response for a client. The reply has it in `outputs` if it runs, or in `ended_ids` or `deleted_ids`.
+
+        The catalog leaves a response out while its tokens are being written, so the call is repeated in that case.
+        """
         try:
             for _attempt in range(_READ_ATTEMPTS):
                 reply = await self.read([position])

@@ -1,7 +1,10 @@
 """The models that the ingress serves: the names in the catalog whose workers have published a bundle.
 
 `ModelDirectory` polls the catalog for that list. Request handlers call `find` to get a model together with its
-tokenizer, which `tokenizer_cache` loads from the bundle. Bundles are identified by their digest.
+tokenizer, which `tokenizer_cache` loads from the bundle. A `BundleRef` has two hashes: `digest` identifies the whole
+bundle, and `tokenizer` is the digest of the tokenizer that its workers use.
+
+A model stays listed when its workers are gone, so that a request for it can make an autoscaler start one.
 """
 
 from __future__ import annotations
@@ -122,7 +125,12 @@ class ModelDirectory:
         return [self._models[name] for name in sorted(self._models)]
 
     async def text_only_reasons(self, models: Sequence[ListedModel]) -> list[str | None]:
-        """Return why each model takes no images: an empty string if it does, or None until its bundle is loaded."""
+        """Return one of three values for each model.
+
+        - A text: the model takes no images, for this reason.
+        - "": the model takes images.
+        - None: that is not known, because the model's preferred bundle has not been loaded.
+        """
         digests = [model.bundles[0].digest for model in models]
         reasons = await self._tokenizers.text_only_reasons(digests)
         return [reasons.get(digest) for digest in digests]
@@ -146,7 +154,8 @@ class ModelDirectory:
                 failures.append(str(error))
                 continue
             if tokenizer.digest.hex() == bundle.tokenizer:
-                fields: dict[str, Any] = vars(model) | {"vocab_size": model.vocab_size or tokenizer.vocab_size}
+                vocab_size = model.vocab_size or tokenizer.vocab_size  # The catalog's is 0 if it is not known.
+                fields: dict[str, Any] = vars(model) | {"vocab_size": vocab_size}
                 return ServedModel(**fields, tokenizer=tokenizer, bundle=bundle.digest)
             failures.append("its workers use another tokenizer than they published")
         raise model_unusable(model.name, failures[0])
@@ -159,7 +168,8 @@ class ModelDirectory:
             model = await self.find_listed(name)
             if any(tokenizers.is_loaded(bundle.digest) for bundle in model.bundles):
                 return
-            # The sleep precedes the check, so that a fetch that failed before the worker came may be retried by then.
+            # A failed fetch is not repeated for `RETRY_FETCH_S`. Sleeping that long even if the model has a worker now
+            # lets the caller fetch the bundle that this worker has published.
             await asyncio.sleep(RETRY_FETCH_S)
             if model.has_workers:
                 return
@@ -202,7 +212,8 @@ class ModelDirectory:
         except grpc.aio.AioRpcError as error:
             raise _CatalogUnavailableError(f"{error.code().name}: {error.details()}") from error
         finally:
-            # Counted from the call's end, or every request queued in `find` would wait out a timeout of its own.
+            # The time is taken at the call's end. After a call that timed out, the requests that wait for the lock in
+            # `find_listed` would otherwise each find a refresh due, and make a slow call of their own.
             self._last_refresh_at = asyncio.get_running_loop().time()
         self._update(response)
 
@@ -238,7 +249,7 @@ class ModelDirectory:
         self._names = names
         self.on_models(served.keys())
         model_by_digest = {bundle.digest: model.name for model in served.values() for bundle in model.bundles}
-        self._tokenizers.follow(model_by_digest)
+        self._tokenizers.follow(model_by_digest)  # This loads new bundles, and unloads those that are no longer listed.
         self.counters.served = len(served)
         self.counters.broken = sum(1 for model in served.values() if self._has_broken_bundle(model))
 

@@ -47,7 +47,13 @@ class _AttemptLog:
 
     A router numbers only the attempts of one submission, starting after the `last_attempt` that the submission gives
     it. It reports only attempts that deliver tokens, so a declined offer leaves a gap. The log therefore keeps its own
-    count, which grows by as much as the router's number has grown.
+    count, which grows by as much as the router's number has grown:
+
+        event                                          router's number    log's count
+        worker a delivers                              1                  1
+        a is lost, b declines, c delivers              3                  3
+        the router is lost, and d delivers             1                  4
+        the next slice continues on d                  2                  4 (no new report)
 
     Attributes:
         reports: One for each attempt, in order. Their `attempt` is the log's count.
@@ -88,9 +94,11 @@ class Progress:
     """The state of one answer across slices and router failovers.
 
     Args:
-        request: The request without its `tokens`, which are slow to copy between messages.
-        prompt: Those tokens.
-        admitted: Whether this is a later choice of a client's request, which routers must not shed.
+        request: The request without its `tokens`, which are slow to copy between messages. Its `output_start` is the
+            length of the prompt.
+        prompt: The prompt's tokens.
+        admitted: Whether this is a later one of the `n` choices of a client's request. A router must then not refuse
+            it for overload, because the request as a whole has been admitted.
 
     Attributes:
         received_at: When the ingress received the request, by `time.monotonic`.
@@ -123,7 +131,7 @@ class Progress:
         self._slice_start = 0
         self._slice_end = request.max_new_tokens
         self._interrupted = False  # Whether the current slice has lost a router in the middle of the stream.
-        self._abandoned_submissions = 0  # Counted by `take_back` and `retry`.
+        self._abandoned_submissions = 0  # Those that the ingress has given up in `take_back` or `retry`.
         # Set once the input includes generated tokens. From then on, a router's cache hits are not the prompt's.
         self._cache_hits_are_final = False
 
@@ -174,7 +182,7 @@ class Progress:
         append_tokens(request, self.prompt + self.delivered)
         request.max_new_tokens = self.slice_remaining
         request.age_ms = math.ceil((time.monotonic() - self.received_at) * 1_000)
-        request.interrupted = self._interrupted
+        request.interrupted = self._interrupted  # Routers serve an interrupted stream before its tenant's others.
         request.weights_hash = self.weights_hash
         if self._abandoned_submissions:
             # A router refuses the id of a submission whose cancellation it has not yet read.
@@ -193,6 +201,7 @@ class Progress:
         Raises:
             DeliveryGapError: If the batch starts after the next expected index, or is a run that follows no delivery.
         """
+        # With 5 tokens delivered, a batch that begins at index 3 repeats 2 of them.
         duplicates = len(self.delivered) - batch.index
         is_run = isinstance(batch, TokenRun)
         if duplicates < 0 or (is_run and not self.delivered):
@@ -251,7 +260,10 @@ class Progress:
             self._slice_end = min(self._slice_end, len(self.delivered) + tokens)
 
     def take_back(self, tokens: int) -> None:
-        """Forget this many of the last tokens, and end the slice before them. The caller cancels the submission."""
+        """Forget this many of the last tokens, and end the slice before them. The caller cancels the submission.
+
+        This is for tokens that have arrived after the tenant's token limit or the thinking budget ran out.
+        """
         self._slice_end = len(self.delivered) - tokens
         del self.delivered[self._slice_end :]
         self._abandoned_submissions += 1
@@ -265,7 +277,10 @@ class Progress:
         self._attempts.next_slice()
 
     def insert(self, tokens: Sequence[int]) -> list[int]:
-        """Append tokens between two slices as if the model had generated them. Return as many as the answer took."""
+        """Append tokens, such as `</think>`, between two slices as if the model had generated them.
+
+        Return the appended tokens, which are fewer if the answer reaches its end among them.
+        """
         start = len(self.delivered)
         for token in tokens:
             if not self.finished:

@@ -22,7 +22,7 @@ from segue_ingress.sharing import FairSemaphore
 
 # This exceeds the catalog's S3 timeout, so that the log names the cause of a failure.
 TIMEOUT_S = 5.0
-# The check delays the first token, and storing the response enforces the quota anyway.
+# This is short because `check_quota` delays the first token, and storing the response enforces the quota anyway.
 _QUOTA_TIMEOUT_S = 1.0
 # A response's memory can be reserved only after it has arrived, so few may be on their way at once.
 _CONCURRENT_READS = 8
@@ -65,7 +65,7 @@ class ResponseStoreClient:
             raise self.over_quota(quota_bytes)
 
     def _report_near_quota(self, owner: str, used_bytes: int, quota_bytes: int) -> None:
-        """Count the request for the alert, and log the owner, which no metric may name."""
+        """Count the request for the alert. No metric may name a tenant, so the log says which owner is affected."""
         self.counters.near_quota += 1
         if owner not in self._recently_logged:
             self._recently_logged[owner] = None

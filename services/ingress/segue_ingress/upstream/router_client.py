@@ -1,17 +1,27 @@
 """Run one answer on a router, and fail over to another router without breaking its token stream.
 
-`inference/generation.py` and background responses call `RouterClient.generate` for each choice. It has three loops:
+`inference/generation.py` and background responses call `RouterClient.generate` for each choice, which is one of a
+request's `n` answers. It has three nested loops:
 
     generate                  for each slice of the answer, of which there is normally one
       _run_with_failover        for each router that is tried, until the slice is finished
         _receive_deliveries       for each message from that router
 
-Each submission is one route on a tunnel, and includes the tokens received so far (`progress` has an example). It has a
-`generate` span, which links to the span of the submission before it.
+A submission sends the rest of a slice to one router, on a route of its own. It includes the tokens received so far.
+The answer's `Progress` keeps those tokens and builds the submissions. The loops branch on these attributes of it:
 
-The request's task handles only the first tokens of each attempt, and the end. The token runs in between are the hot
-path: the tunnel's reader passes them straight to the caller's `TokenSink`, through `_Answer.take_run`. While the sink
-is blocked, they wait in the route's bounded buffer.
+    delivered         the generated tokens received so far
+    slice_finished    the current slice has all its tokens
+    finished          the whole answer has all its tokens, or has been `stopped`
+    stopped           set here if the answer ends for a reason that its tokens do not show, such as a stop string
+    submitted         set here once a router has been sent the request
+    shed              set here if the request is refused for lack of capacity or workers, for the autoscaler's metrics
+
+A router sends a `Delivery` with the first tokens of each attempt, and another at the end. The request's task handles
+these. The token runs in between are the hot path: the tunnel's reader passes them straight to the caller's `TokenSink`,
+through `_Answer.take_run`. While the sink is blocked, they wait in the route's bounded buffer.
+
+Each submission has a `generate` span, which links to the span of the submission before it.
 """
 
 from __future__ import annotations
@@ -106,7 +116,7 @@ class SharedPrompt:
     """Lets the choices of one prompt share its KV cache pages. Pass the same instance to `generate` for each.
 
     The first choice computes the prompt. The others wait for its first token, and then ask for the same worker.
-    All use one router, which can then limit how many workers they reach if the prompt crashes them.
+    All choices prefer the same router. If the prompt crashes workers, that router can limit how many it reaches.
 
     Attributes:
         claimed: Whether the first choice has started.
@@ -191,7 +201,10 @@ class _Answer:
         self._pass_on(tokens, logprobs)
 
     def take_run(self, payload: bytes) -> bool:
-        """Pass the payload's tokens on if it is a token run and the sink is not blocked. Return whether it did."""
+        """Pass the payload's tokens on if it is a token run and the sink is not blocked. Return whether it did.
+
+        If the tunnel's reader is the caller, an exception from here is raised by the route's `receive`.
+        """
         run = AttachMessage.FromString(payload).run
         if not run.tokens or self.sink.blocked:
             return False
@@ -204,14 +217,15 @@ class _Answer:
         if self.thinking is None or progress.finished:
             return
 
-        # Even with a budget of 0, the first delivery must have started the sink and chosen the model variant.
+        # Nothing is inserted before the first submission, even with a budget of 0. The sink is started, and the model
+        # variant is chosen, only by a router's first delivery.
         has_begun = bool(progress.delivered) or progress.submitted
         if has_begun and self.thinking.closing:
             self.closings += 1
             tokens = progress.insert(self.thinking.closing)
             wants_more = self.sink.add(tokens, _certain_logprobs(tokens, progress.request.sampling.logprobs))
             progress.stopped = not wants_more or self.closings >= _MAX_CLOSINGS
-        progress.limit_slice(self.thinking.tokens_left)
+        progress.limit_slice(self.thinking.tokens_left)  # 0 sets no limit.
 
     def record_router_loss(self, reason: str, *, new_tokens: int) -> None:
         """Log and count the loss of a router whose submission had delivered `new_tokens`."""
@@ -236,14 +250,24 @@ class _Answer:
         self.progress.retry(prompt)
 
     def renew_deadline(self) -> None:
-        """Give the next token the request's whole deadline. The slack spares most tokens the cost of a new timer."""
+        """Give the next token the request's whole deadline.
+
+        Moving a timer is too slow to do for every token. It is moved at most once in half of `_DEADLINE_SLACK_S`, and
+        the slack that is added to the deadline makes up for that.
+        """
         now = asyncio.get_running_loop().time()
         if now - self.renewed_at >= _DEADLINE_SLACK_S / 2 and not self.timeout.expired():
             self.timeout.reschedule(now + self.progress.request.deadline_ms / 1_000 + _DEADLINE_SLACK_S)
             self.renewed_at = now
 
     def _pass_on(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
-        """Give the sink new tokens, and end the slice where the tenant's limit or a thinking budget runs out."""
+        """Give the sink new tokens, and end the slice where the tenant's limit or a thinking budget runs out.
+
+        `progress` has recorded all of `tokens` already, so any that are beyond such a limit are taken back from it.
+
+        Raises:
+            _StoppedError: If the slice or the whole answer ends here.
+        """
         while tokens:
             count = self.sink.allowed_tokens()
             if self.thinking is not None:
@@ -265,8 +289,12 @@ class _Answer:
 class _Failover:
     """The search for a router that finishes one slice.
 
-    The routers are asked in up to two rounds. In the first, a router also refuses if it reaches no worker of the model.
-    If all refuse, the second round finds a router that holds the request until a worker is ready.
+    A router that reaches no ready worker of the model normally holds the request until one is ready. If the submission
+    has the flag `has_alternative`, the router refuses instead. The search has these steps:
+
+    1. Ask the routers in turn with that flag, to find one that has a worker. A sole router is asked without it.
+    2. If all refuse, ask them in a second round without the flag, so that one of them holds the request.
+    3. If all refuse even so, a new request fails. An interrupted request starts over after a delay.
 
     Attributes:
         last_tunnel: The tunnel of the slice's latest submission.
@@ -311,7 +339,7 @@ class RouterClient:
         if shared.claimed:
             await shared.computed.wait()  # The first choice's deadline bounds this wait.
             progress.request.preferred_worker = shared.worker
-            if shared.logprobs is not None:
+            if shared.logprobs is not None:  # The first choice has fetched them, so this one need not ask.
                 progress.request.sampling.prompt_logprobs = 0
         shared.claimed = True
 
@@ -387,12 +415,12 @@ class RouterClient:
     ) -> None:
         """After every router has refused, go on to the second round, start over after a delay, or raise `ApiError`."""
         failover.refused = set()
-        # A submission without an alternative has already asked its router to hold the request.
+        # A round without `has_alternative` was the last one, because its routers were already free to hold the request.
         failover.second_round = had_alternative
         if failover.second_round:
             return
 
-        # A new request fails at once. An interrupted one waits for a usable router as long as for a connected one.
+        # A new request fails at once. An interrupted request starts over until its delays add up to `router_wait_s`.
         was_interrupted = bool(progress.delivered) or failover.lost_router
         if not was_interrupted or failover.backoff_s >= self.router_wait_s:
             raise errors.unavailable(f"No router can serve the request: {reason}.") from None
@@ -451,13 +479,14 @@ class RouterClient:
                     route.close(CloseReason.DONE)
                     return _end_submission(progress, delivery)
         except _StoppedError as stop:
-            stop.__traceback__ = None  # Its cycle with the route's future would keep the prompt alive.
+            stop.__traceback__ = None  # A reference cycle through the traceback would keep the prompt in memory.
         except RouteClosedError as error:
             raise self._classify_close(error, received_tokens=len(progress.delivered) > delivered_before) from None
         except (DecodeError, DeliveryGapError) as error:
             raise _RouterLostError(str(error)) from None
         finally:
-            with suppress(RouteClosedError, ChannelFullError):  # Closing an open route also cancels the request.
+            # Cancel the request if the route is still open. If the message cannot be sent, the close has that effect.
+            with suppress(RouteClosedError, ChannelFullError):
                 route.try_send(AttachMessage(cancel={"request_id": progress.request.request_id}).SerializeToString())
             route.close(CloseReason.CANCELLED)
 

@@ -56,7 +56,7 @@ class RouterTunnels:
         self._routers = tuple(routers)
         self._transport = transport
         self._registry = registry
-        self._handlers = Handlers(merge=merge_runs)
+        self._handlers = Handlers(merge=merge_runs)  # Consecutive token runs of a route may be joined into one.
         self._hostnames: dict[str, str] = {}
         """The hostname from which each address was resolved."""
         self._tasks: dict[str, asyncio.Task[None]] = {}  # By address, the task that dials and redials it.
@@ -99,22 +99,23 @@ class RouterTunnels:
 
         Args:
             timeout_s: The longest wait for a router to connect.
-            avoid: The tunnel of the request's previous submission.
-            refused: The tunnels whose routers have refused the request. They are even worse than `avoid`.
+            avoid: The tunnel of the request's previous submission, which is chosen only for lack of another.
+            refused: The tunnels whose routers have refused the request. Even `avoid` is chosen before them.
             prefer: Returned if it is among the best candidates.
 
         Raises:
             NoRouterError: If no router is connected within `timeout_s`.
         """
         with suppress(TimeoutError):
-            async with silence_timeout(timeout_s):
+            async with silence_timeout(timeout_s):  # It does not count time for which this process is stalled.
                 while not any(tunnel.closed is None for tunnel in self._up):
                     await self._changed.wait()
         live = [tunnel for tunnel in self._up if tunnel.closed is None]
         if not live:
             raise NoRouterError(f"none of the routers {', '.join(self._routers)} was connected within {timeout_s:g} s")
 
-        # Each filter is skipped if it would leave no tunnel. The last one removes degraded tunnels.
+        # Each filter is skipped if it would leave no tunnel. The last one removes degraded tunnels, whose
+        # `health.reasons` lists a problem such as slow pings.
         candidates = [tunnel for tunnel in live if tunnel not in refused] or live
         candidates = [tunnel for tunnel in candidates if tunnel is not avoid] or candidates
         candidates = [tunnel for tunnel in candidates if not tunnel.health.reasons] or candidates

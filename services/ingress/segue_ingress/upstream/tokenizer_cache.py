@@ -3,6 +3,14 @@
 A loaded bundle is a set of child processes (`IsolatedTokenizer`), because its tokenizer and chat template are not
 trusted. `model_directory` calls `get` for each request, and receives a `ModelTokenizer`. That object sends each step of
 work, such as rendering a template or encoding a text, through `TokenizerCache._run` to those processes.
+
+A bundle is loaded by its first request, or ahead of it once the catalog lists it (`follow`):
+
+    not loaded -> loading (`_loads`) -> loaded (`_loaded`)
+                                     -> failed (`_failures`), and loaded again only after a delay
+
+A bundle is unloaded if memory is short, if one of its processes has ended (`is_lost`), or if it is neither listed nor
+used for `_KEEP_UNLISTED_S`.
 """
 
 from __future__ import annotations
@@ -69,7 +77,8 @@ class TokenizerCache:
         capacity_bytes: The memory beyond which idle tokenizers are evicted. The most recently used one always stays.
 
     Attributes:
-        has_reached_bucket: Whether a fetch has ever been answered, even with a broken or missing bundle.
+        has_reached_bucket: Whether the catalog has ever answered a fetch from the S3 bucket, even with a broken or
+            missing bundle. The ingress's readiness depends on it.
     """
 
     def __init__(self, catalog: grpc.aio.Channel, capacity_bytes: int) -> None:
@@ -102,9 +111,10 @@ class TokenizerCache:
         return (await self._get(digest)).tokenizer
 
     async def text_only_reasons(self, digests: Collection[str]) -> Mapping[str, str]:
-        """Return the `text_only_reason` of each bundle that has ever been loaded, by its digest.
+        """Return why each bundle's model takes no images, or "" if it takes them, by the bundle's digest.
 
-        This waits briefly for any of `digests` that is being loaded for the first time.
+        A bundle that has never been loaded has no entry. This waits briefly for any of `digests` that is being loaded
+        for the first time.
         """
         unknown = set(digests) - self._text_only_reasons.keys() - self._failures.keys()
         loads = [task for digest, task in self._loads.items() if digest in unknown]
@@ -174,6 +184,8 @@ class TokenizerCache:
 
     async def _run(self, digest: str, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
         """Run one step of a `ModelTokenizer` in the bundle's processes, which are started again if they are gone.
+
+        `step` and `arguments` are the function to call there and its input, and `small` says that the input is short.
 
         Raises:
             ApiError: 400 if the step fails on its input, 503 if the bundle cannot be loaded or the step takes too long.

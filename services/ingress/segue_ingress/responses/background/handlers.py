@@ -1,8 +1,17 @@
 """Accept, poll, stream and cancel background responses, for the handlers in `responses/routes.py`.
 
-`accept` stores a response together with its job, which is the tokenized request, and gives it to this ingress's
-`Holder` to generate. The other functions work on any ingress, because they read only from the catalog: `Feeds` polls
-for a response's stored tokens, and a `Transcript` turns those into stream events.
+A background response is generated without a client. `accept` stores the response together with its job, which is the
+tokenized request, and gives it to this ingress's `Holder` to generate. The other functions work on any ingress, because
+they read only from the catalog. The catalog has the following, depending on the response's state:
+
+    state      stored `Record`                                               tokens
+    running    the response with the status "queued" (`is_running`), a job   kept apart, and growing
+    ended      the final response, and a job that now has an `output`        in `job.output`
+    lost       still as if running, but the catalog lists no such run        gone
+
+A `Reader` streams a response. It gets the tokens of a running response from a `Feed`, which polls the catalog, and a
+`Transcript` turns tokens into stream events. Every reader gets the same events with the same sequence numbers, so a
+client can reconnect and continue after the last event that it saw.
 """
 
 from __future__ import annotations
@@ -64,6 +73,13 @@ async def accept(
 ) -> Record:
     """Charge for a prepared request, store it and start it. Return its record with the status `queued`.
 
+    Args:
+        api: The ingress's components.
+        records: The tenant's stored responses.
+        generation: The tokenized request, which becomes the job. It is not run here.
+        new: The response object without output, and the conversation that it answers.
+        style: The request's options for the output's items.
+
     Raises:
         ApiError: 400 if it cannot be stored, 413 or 429 if the tenant is over a limit, 503 during an outage.
     """
@@ -82,7 +98,7 @@ async def accept(
         if body is None or job.ByteSize() > _MAX_JOB_BYTES:
             raise _not_storable("it is too large, or most of it is not part of the prompt")
         request = records.put_request(record.response["id"], body, job.SerializeToString())
-        # A run holds the stored bytes and gRPC's copy of them, the parsed record, and one choice.
+        # Generating needs memory for the stored bytes, gRPC's copy of them, the parsed record, and one choice.
         run_bytes = 2 * request.ByteSize() + parsed_bytes(body) + choice_bytes(job.request)
         return _Encoded(record, request, run_bytes)
 
@@ -136,7 +152,8 @@ async def cancel(api: ResponsesContext, records: TenantRecords, response_id: str
     if not is_running(response):
         return response
 
-    del response  # Many cancellations may wait at once, so they hold no memory.
+    # Many cancellations may wait at once, so each frees the response and gives back the memory reserved for it.
+    del response
     if records.memory:
         records.memory.release()
 
@@ -152,7 +169,7 @@ async def cancel(api: ResponsesContext, records: TenantRecords, response_id: str
 
 
 class Reader:
-    """Streams a response's events after the sequence number `after` to one client."""
+    """Streams a response's events after the sequence number `after` to one client. With -1, it sends all events."""
 
     def __init__(
         self, api: ResponsesContext, exchange: Exchange, records: TenantRecords, transcript: Transcript, after: int
@@ -168,7 +185,11 @@ class Reader:
     async def of(
         cls, api: ResponsesContext, exchange: Exchange, records: TenantRecords, record: Record, after: int = -1
     ) -> Reader:
-        """Return a reader that does not refer to the record's input. Raises `ApiError` (503) without its tokenizer."""
+        """Return a reader for a record that has a job. It does not keep the record's conversation in memory.
+
+        Raises:
+            ApiError: 503 if the job's tokenizer cannot be loaded.
+        """
         assert record.job is not None
         tokenizer = await api.directory.find_tokenizer(record.job.request.model, record.job.bundle)
         start = partial(Transcript, record.response, record.job, tokenizer.token_bytes)
@@ -177,8 +198,9 @@ class Reader:
     async def stream(self) -> None:
         """Send the events up to the response's end. The caller must have dropped the request's body and record.
 
-        An error event would take the sequence number of a later event. Whatever ends only this stream therefore breaks
-        its connection, as the death of this ingress would.
+        If only this stream fails, for example because the ingress is stopping, no error event is sent. Such an event
+        would use up a sequence number, and the client would skip the real event with that number after reconnecting.
+        The connection is broken instead, as if this ingress had died.
 
         Raises:
             ClientDisconnectedError: If the connection ends before the response does.
@@ -203,6 +225,7 @@ class Reader:
         await exchange.response.end_stream()
 
     async def _send_all(self, wait_s: float) -> None:
+        """Send all events, waiting at most `wait_s` for a running response to end."""
         transcript = self._transcript
         job = self._transcript.job
         self._send(transcript.begin())
@@ -213,7 +236,8 @@ class Reader:
             await self._send_tokens(TokenIds.from_bytes(job.output.tokens))
             self._send(transcript.end(job.output))
         else:
-            # The client may have seen the events of tokens that are now lost, so the error is numbered after `_after`.
+            # The response is lost. The client may have seen the events of its lost tokens, so the error's events are
+            # renumbered to follow those: with `_after` at 40, events 2 and 3 are sent as 41 and 42.
             events = transcript.fail(LOST)
             offset = max(0, self._after + 1 - events[0]["sequence_number"])
             self._send(event | {"sequence_number": event["sequence_number"] + offset} for event in events)
@@ -231,6 +255,7 @@ class Reader:
         return await until_available(partial(self._records.load_job, response_id))
 
     async def _wait(self, feed: Feed) -> None:
+        """Wait until the feed changes or a keep-alive is due. If one is due already, send it instead."""
         response = self._exchange.response
         keep_alive_in_s = response.flushed_at + self._api.settings.stream_keep_alive_s - time.monotonic()
         if keep_alive_in_s > 0:

@@ -1,20 +1,23 @@
 """Hold background responses under a lease, store their new tokens, and take over the responses of other ingresses.
 
-The ingress that generates a background response is its holder. `Holder` starts a `Run` for each such response, and has
-three loops, which `server.build` starts:
+A background response is generated without a client, and the ingress that generates it is its holder. `Holder` starts a
+`Run` for each such response. The run loads the response, generates its tokens and stores the result. A response comes
+to this ingress either from a client, through `accept`, or as a claim, which is the takeover of a response whose holder
+has lost its lease. `server.build` starts the holder's three loops:
 
-- `keep_lease` renews the lease. When a lease ends, any ingress may claim its responses.
-- `sync_periodically` writes the new tokens of all runs in one call to the catalog.
-- `delete_refused` cleans up after responses whose creation seemed to fail.
+- `keep_lease` renews the lease. If the lease ends, all runs stop, and the loop gets a new lease.
+- `sync_periodically` makes one call to the catalog, a sync, which stores the new tokens of all runs and makes claims.
+- `delete_refused` deletes responses whose creation seemed to fail.
 
-The catalog decides which responses this ingress holds. Each write returns that list, and runs are started and stopped
-to match it. A reply that is lost therefore does no harm.
+The catalog decides which responses this ingress holds. Each sync returns that list, and runs are started and stopped to
+match it. If a reply is lost, the next reply makes up for it.
 
 A response has at most one run under one lease. Two runs could generate different tokens for the same position, and a
 delayed write of the first would then mix with the writes of the second.
 
-Background responses may fill half of the memory for requests, so that interactive requests find the other half.
-A response's memory is known from its record, and is reserved before it is loaded, so a run never waits for memory.
+Background responses may fill half of the memory for requests, so that interactive requests find the other half. The
+catalog's entry for a response (`RunningResponse`) states the memory that it needs. The holder reserves that memory
+before the run starts, so a run never waits for memory.
 """
 
 from __future__ import annotations
@@ -78,7 +81,8 @@ class Holder:
         self._store = api.background_store
         self._feeds = feeds
 
-        # The limits of background responses. Their memory also counts in the ingress's budget, `api.memory`.
+        # A `Budget` divides a capacity among tenants: here the number of background responses, and their bytes. The
+        # bytes also count in `api.memory`, which is the budget of all requests on this ingress.
         self._slots = Budget(api.settings.max_requests, api.tenants.are_several)
         self._memory = Budget(api.memory.capacity // 2, api.tenants.are_several)
         self._max_response_bytes = api.memory.capacity // 4
@@ -87,10 +91,13 @@ class Holder:
         self._has_lease = asyncio.Event()
         self._has_work = asyncio.Event()  # Set when a run starts, to end the idle wait between writes.
         self._runs: dict[str, _RunTask] = {}  # By response id.
-        # The responses that `accept` is storing. If a write lists one, it is left to `accept` or `delete_refused`.
+        # The ids of the responses that `accept` is storing or `delete_refused` must delete. A sync may list such a
+        # response as held, but must not start it.
         self._accepting: set[str] = set()
+        # The responses that wait for `delete_refused`.
         self._refused: asyncio.Queue[RunningResponse] = asyncio.Queue(_MAX_REFUSED)
-        # By response id. The counts outlast a lease, because a request that crashes every router also ends the lease.
+        # By response id, how often it has lost a router since its last token. A run fails the response at a limit.
+        # The counts outlast a lease, because a request that crashes every router also ends the lease.
         self._router_losses: LRUCache[str, int] = LRUCache(api.settings.max_requests)
         self._released = False  # Whether the ingress is stopping.
         self._writes_fail = False  # Whether the current outage has been logged.
@@ -108,28 +115,28 @@ class Holder:
 
         # The response counts against the limits during the call, so that concurrent requests cannot exceed them.
         running = RunningResponse(owner=response.owner, id=response.id, tenant=tenant.id, memory_bytes=memory_bytes)
-        self._count(tenant, running, 1)
+        self._count(tenant, running, change=1)
         self._accepting.add(response.id)
-        holder = ""
+        lease_id = ""  # It stays empty if the catalog is never called.
         needs_deletion = False
         try:
             await wait_until_set(self._has_lease, _LEASE_WAIT_S)
-            holder = self._lease_id
-            if not holder:
+            lease_id = self._lease_id
+            if not lease_id:
                 raise self._store.failure("start", "this ingress has no lease for background responses")
-            stored = await self._store.start(holder, tenant.id, response, memory_bytes)
+            stored = await self._store.start(lease_id, tenant.id, response, memory_bytes)
         except ApiError as error:
-            may_be_stored = bool(holder) and error.status == 503
+            may_be_stored = bool(lease_id) and error.status == 503
             needs_deletion = may_be_stored and not self._refused.full()
             if needs_deletion:
                 self._refused.put_nowait(running)
             raise
         finally:
-            self._count(tenant, running, -1)
+            self._count(tenant, running, change=-1)  # `_start` counts it again for the length of its run.
             if not needs_deletion:
                 self._accepting.remove(response.id)
 
-        if stored and holder == self._lease_id:  # If the lease has ended meanwhile, the response will be claimed.
+        if stored and lease_id == self._lease_id:  # If the lease has ended meanwhile, the response will be claimed.
             self._start(running)
         return stored
 
@@ -146,6 +153,7 @@ class Holder:
             self._accepting.remove(response.id)
 
     def _check_capacity(self, tenant: Tenant, memory_bytes: int) -> None:
+        """Raise `ApiError` if one more response is too large (413), or exceeds the tenant's share (429)."""
         if memory_bytes > self._max_response_bytes:
             message = (
                 f"The background response needs {memory_bytes} bytes of memory and may use {self._max_response_bytes}: "
@@ -162,6 +170,7 @@ class Holder:
             )
 
         held = self._memory.held_by(tenant.id)
+        # The second limit leaves the tenant's interactive requests half of the memory that other tenants do not hold.
         max_bytes = min(self._memory.limit_of(tenant.id), self._api.memory.available_to(tenant.id) // 2)
         if held + memory_bytes > max_bytes:
             raise overloaded(
@@ -208,14 +217,14 @@ class Holder:
         await self._end_lease()
 
     async def _end_lease(self) -> None:
-        holder = self._lease_id
+        lease_id = self._lease_id
         self._stop_all()
-        if holder:
+        if lease_id:
             with suppress(StoreCallError):  # The lease then expires.
-                await self._store.release_lease(holder)
+                await self._store.release_lease(lease_id)
 
     async def sync_periodically(self) -> None:
-        """Write at most once in each `BATCH_INTERVAL_S`, until cancelled."""
+        """Sync at most once in each `BATCH_INTERVAL_S`, until cancelled. Without runs, sync less often, to claim."""
         while True:
             next_at = time.monotonic() + BATCH_INTERVAL_S
             if self._lease_id:
@@ -225,18 +234,18 @@ class Holder:
                 self._has_work.clear()
                 await wait_until_set(self._has_work, _IDLE_SYNC_S)
 
-    async def _sync(self, holder: str) -> None:
+    async def _sync(self, lease_id: str) -> None:
         """Store the runs' new tokens, claim responses that have no holder, and make the runs match the reply."""
         runs = {response_id: entry.run for response_id, entry in self._runs.items()}
         unstored = [run.unstored_output() for run in runs.values()]
         outputs = [output for output in unstored if output is not None]
         try:
-            reply = await self._store.sync(holder, outputs, self._max_claims(), self._full_at_bytes())
+            reply = await self._store.sync(lease_id, outputs, self._max_claims(), self._full_at_bytes())
         except StoreCallError as error:
             self._report_failure(error, had_outputs=bool(outputs))
             return
         self._writes_fail = False
-        if holder != self._lease_id:
+        if lease_id != self._lease_id:
             return  # The lease ended during the call, and its runs were stopped.
 
         held = {response.id: response for response in reply}
@@ -253,14 +262,25 @@ class Holder:
         return max(0, self._slots.capacity - self._slots.reserved)
 
     def _full_at_bytes(self) -> int:
-        """Return the memory of background responses at which this ingress claims no more."""
+        """Return the memory of background responses at which this ingress claims no more.
+
+        Of 512 MiB, background responses may have 256, and one response 128. If interactive requests hold 200 MiB, the
+        result is 512 - 200 - 128 = 184 MiB.
+        """
         interactive_bytes = self._api.memory.reserved - self._memory.reserved
         # The last claim may cross the mark, so the largest response must still fit beyond it.
         claimable_bytes = self._api.memory.capacity - interactive_bytes - self._max_response_bytes
         return max(0, min(self._memory.capacity, claimable_bytes))
 
     def _reconcile(self, held: Mapping[str, RunningResponse], runs_before: Mapping[str, Run]) -> None:
-        """Start and stop runs to match `held`. Runs that began or ended during the call are newer than that list."""
+        """Start and stop runs to match a sync's reply.
+
+        A run that began or ended during the sync is left alone, because the reply may be older than that change.
+
+        Args:
+            held: The responses that the catalog says this ingress holds, by id.
+            runs_before: The runs that existed when the sync began.
+        """
         for response_id in runs_before.keys() & self._runs.keys():
             if response_id not in held:
                 self._runs[response_id].run.mark_removed()
@@ -275,6 +295,7 @@ class Holder:
                 self._start(response)
 
     def _start(self, response: RunningResponse) -> None:
+        """Start a run, and count its response against the limits until the run's task ends."""
         tenant = self._api.tenants.by_id(response.tenant)
         response.holder = self._lease_id
         run = Run(self._api, tenant, response, self._router_losses)
@@ -283,7 +304,7 @@ class Holder:
         self._runs[response.id] = entry
 
         def count(change: int) -> None:
-            self._count(tenant, response, change)
+            self._count(tenant, response, change=change)
             self.counters.running += change
 
         def on_done(_: asyncio.Task[None]) -> None:
@@ -296,7 +317,7 @@ class Holder:
         task.add_done_callback(on_done)
         self._has_work.set()
 
-    def _count(self, tenant: Tenant, response: RunningResponse, change: int) -> None:
+    def _count(self, tenant: Tenant, response: RunningResponse, *, change: int) -> None:
         """Add a response to all limits if `change` is 1, or remove it if `change` is -1."""
         self._slots.add(tenant.id, change)
         self._api.tenants.quota(tenant).background += change
@@ -310,6 +331,7 @@ class Holder:
         self._stop_all()
 
     def _stop_all(self) -> None:
+        """Forget the lease and cancel all runs. Their responses go on under the next holder."""
         self._lease_id = ""
         self._has_lease.clear()
         for _, task in self._runs.values():
@@ -317,6 +339,7 @@ class Holder:
         self._runs.clear()
 
     def _report_failure(self, error: StoreCallError, *, had_outputs: bool) -> None:
+        # A conflict is no outage. Another call changed the same records first, and the next sync repeats the write.
         if had_outputs and error.reason != "BACKGROUND_CONFLICT":
             self.counters.write_failures += 1
             if not self._writes_fail:

@@ -1,14 +1,21 @@
 """Run one background response: load it, generate the tokens that it lacks, and store the result.
 
-The `Holder`, which has this ingress's lease on the response, starts a `Run` both for a new response and for one that it
-has taken over. Both take the same path, `Run._produce`:
+A background response is generated without a client. The `Holder`, which has this ingress's lease on the response,
+starts a `Run` both for a new response and for one that it has taken over from another ingress. Both take the same path:
 
-1. Load the response, its job (the tokenized request) and its stored tokens.
-2. Replay those tokens into a `Transcript`, which parses them into the response object.
+1. Load the response's `Record` (the response object, its conversation and its job) and the tokens stored so far.
+2. Replay those tokens into a `Transcript`, which parses tokens into the response object.
 3. Let a `_Generator` add the remaining tokens, and then an `Ending`, which says how the output ended.
-4. Store the finished response.
+4. Wait until the holder has stored the tokens and the ending. A run never writes these itself. The holder collects them
+   from `unstored_output`, and confirms them with `mark_stored`.
+5. Replace the stored record with the finished one.
 
-A run never writes tokens itself. The holder collects them from `unstored_output`, and confirms them with `mark_stored`.
+Three things have similar names:
+
+- A job (`BackgroundJob`) is the stored, tokenized request. It is not an engine's job.
+- An `Output` is the stored form of the tokens from position `start` on, with the ending if no token follows.
+- `transcript.output` has all generated token ids in memory (`ids`). Its `ended_by_text` is true once a stop string or
+  the parser of tool calls has ended the answer.
 
 The run that stores a response's ending logs the usage of the whole response. The catalog accepts only one ending, so a
 takeover cannot count the tokens twice.
@@ -106,7 +113,9 @@ class _Result(NamedTuple):
 
 
 class Run:
-    """One holder's work on one response. Cancelling `run` leaves the response to the next holder.
+    """One holder's work on one response.
+
+    Cancelling the task that awaits `run` leaves the response to the next holder, whereas `cancel_response` ends it.
 
     Args:
         api: The ingress's components.
@@ -141,20 +150,21 @@ class Run:
         if self._generator is None or self._ending_stored.is_set():
             return None
         output = self._generator.output(self._stored_tokens, _MAX_TOKENS_PER_WRITE)
-        # The ending goes with the last tokens. The stored output can be longer than the generator's, if an earlier
-        # release's parser stopped later.
+        # The ending goes with the last tokens. The test is not for equality, because more tokens can be stored than
+        # the transcript has accepted: an earlier release may have stored them, with a parser that stopped later.
         if self._ending is not None and _end_of(output) >= self._generator.tokens:
             output.ending.CopyFrom(self._ending)
         return output if output.tokens or output.HasField("ending") else None
 
     def mark_stored(self, output: Output) -> None:
+        """Note that a result of `unstored_output` is stored. If it has the ending, write the response's log line."""
         self._stored_tokens = _end_of(output)
         if output.HasField("ending"):
             self._ending_stored.set()
             self._log_end(self._request_record())
 
     def mark_removed(self) -> None:
-        """Note that the catalog no longer lists the response. Unless it has ended, it was deleted."""
+        """Log the response as deleted, because the catalog no longer lists it. An end that is logged already stands."""
         if self._generator is not None:
             record = self._request_record()
             record.set_closed_by_client("deleted")
@@ -191,6 +201,7 @@ class Run:
         await until_available(partial(self._api.background_store.finish, running.holder, request))
 
     async def _produce(self) -> _Result:
+        """Perform steps 1 to 4 of the module's docstring, and return the encoded record for step 5."""
         async with asyncio.timeout(self._api.settings.background_deadline_s):
             loaded = await until_available(self._load)
         if loaded is None:
@@ -205,7 +216,8 @@ class Run:
             await asyncio.sleep(0)
         self._stored_tokens = len(tokens)
 
-        request = replace(transcript.request, input=Conversation(()))  # This makes the span a chat's.
+        # The span's operation is "chat" only if the input is a conversation, so the request gets an empty one.
+        request = replace(transcript.request, input=Conversation(()))
         model = record.job.request.model
         images = ItemImages(self._api, self._tenant, record.input, stored=True)
         with inference_span(request, model, self._running.id, stream=False) as span:
@@ -216,7 +228,9 @@ class Run:
                 record_response(span, [transcript.finished], choices_per_prompt=1, stream=False)
                 count_finished(self._api.metrics, model, transcript.finished)
 
-        await images.renew()  # After an outage, the response may be stored long after its deadline.
+        # The catalog has promised to keep the input's images only for the length of the response's deadline. After
+        # an outage, the response may be stored much later.
+        await images.renew()
         finished = Record(transcript.response, record.input, self._cache_turn(record, transcript, tokenizer))
         return await offload(partial(_encode, finished, transcript, output))
 
@@ -231,7 +245,8 @@ class Run:
             return None
         assert record.job is not None
         model = record.job.request.model
-        with api.demand.in_background(model):  # If the bundle is lost, only a worker can replace it.
+        # The wait counts as demand for the autoscaler, because only a worker can publish a lost bundle again.
+        with api.demand.in_background(model):
             tokenizer = await until_available(partial(api.directory.find_tokenizer, model, record.job.bundle))
         reply = await api.background_store.read_one(OutputPosition(owner=running.owner, id=running.id))
         return _Loaded(record, tokenizer, reply.outputs[0]) if reply.outputs else None
@@ -246,14 +261,18 @@ class Run:
         model = transcript.job.request.model
         with demand.in_background(model):
             self._ending = await generator.run(self._router_losses)
-        demand.count_ended(model, shed=False)  # A background response is never shed, because it retries.
+        demand.count_ended(model, shed=False)  # To shed is to refuse for lack of workers. The generator retries then.
         await self._ending_stored.wait()
         output = generator.output(start=0, max_tokens=generator.tokens)
         output.ending.CopyFrom(self._ending)
         return output
 
     def _cache_turn(self, record: Record, transcript: Transcript, tokenizer: ModelTokenizer) -> TurnTokens | None:
-        """Keep the conversation's exact token ids, which its next turn must repeat to hit the prefix cache."""
+        """Put the conversation's exact token ids in the token cache, and return them for the stored record.
+
+        The next turn must repeat these ids to hit the prefix cache. The result is None if the response has failed, or
+        if no later prompt can start with its ids.
+        """
         turn = transcript.format.turn
         output = transcript.output
         job = transcript.job
@@ -267,7 +286,11 @@ class Run:
 
 
 class _Generator:
-    """Generates the tokens that follow the stored ones into a transcript. It is the router client's `TokenSink`.
+    """Generates the tokens that follow the stored ones, and feeds them to a transcript.
+
+    It calls `RouterClient.generate`, which calls back the methods of `TokenSink` at the end of this class. A failed
+    call is repeated with a new `Progress`, the router client's record of one call's tokens, workers and routers. The
+    `Allowance` throttles the output to the tenant's tokens per minute.
 
     Args:
         api: The ingress's components.
@@ -310,9 +333,11 @@ class _Generator:
 
     @property
     def tokens(self) -> int:
+        """The length of the output so far, including the tokens of earlier holders."""
         return len(self._transcript.output.ids)
 
     def output(self, start: int, max_tokens: int) -> Output:
+        """Return at most `max_tokens` from position `start` on, in their stored form and without an ending."""
         tokens = TokenIds(self._transcript.output.ids[start : start + max_tokens]).data
         return Output(
             id=self._id,
@@ -337,6 +362,7 @@ class _Generator:
         return [attempt.worker for attempt in self._progress.attempts]
 
     def cancel(self) -> None:
+        """Make `run` return a cancelled ending. If it is generating, expiring its timeout interrupts it."""
         self._cancelled = True
         if self._timeout is not None and not self._timeout.expired():
             self._timeout.reschedule(0)
@@ -375,7 +401,8 @@ class _Generator:
         failures = 0
         while not (output.ended_by_text or self._progress.finished):
             if self._cancelled or unix_ms() >= self._transcript.job.deadline_ms:
-                raise TimeoutError  # The timeout in `run` could fire only after the request has reached a router.
+                # The timeout in `run` takes effect only at an `await`, when a router may have the request already.
+                raise TimeoutError
             tokens_before = self.tokens
             try:
                 await self._api.router_client.generate(self._progress, self, SharedPrompt(), output.thinking)
@@ -383,12 +410,13 @@ class _Generator:
                 if error.status not in _TEMPORARY_STATUSES or error.code in _FINAL_CODES:
                     raise
 
-                if self.tokens > tokens_before:  # The response is advancing, so both counts start again.
+                # `failures` sets the backoff, and `losses` counts lost routers. A new token restarts both counts.
+                if self.tokens > tokens_before:
                     failures = 1
                     losses = 0
                 else:
                     failures += 1
-                    new_losses = self._progress.routers_used - 1
+                    new_losses = self._progress.routers_used - 1  # Each router after the first replaced a lost one.
                     losses = router_losses.get(self._id, 0) + new_losses
                 router_losses[self._id] = losses
                 if losses >= _MAX_ROUTER_LOSSES:
@@ -401,6 +429,7 @@ class _Generator:
                 await asyncio.sleep(max(error.retry_after_s or 0, backoff_s))
 
     def _new_progress(self, fingerprint: str, weights_hash: str) -> Progress:
+        """Prepare a call that continues after the transcript's tokens. The arguments name the variant of the last."""
         job = self._transcript.job
         tenant = self._tenant
         request = GenerationRequest()
@@ -410,13 +439,14 @@ class _Generator:
         request.tenant = tenant.id
         request.tenant_salt = tenant.salt
         progress = Progress(request, TokenIds.from_bytes(job.prompt))
-        # Workers compare a request's age with the time of its tenant's last purge. The age counts from the takeover,
-        # because a purge before that would have stopped the response.
+        # A worker uses a request's age to tell whether it is from before its tenant's last purge. The age may count
+        # from when this ingress got the response, because an earlier purge would have stopped the response.
         progress.received_at = self._held_at
         progress.resume(self._transcript.output.ids, fingerprint, weights_hash)
         return progress
 
-    # The methods of `TokenSink`, which documents them
+    # The methods of `router_client.TokenSink`. Each slice runs inside `slice`, `start` precedes the answer's first
+    # token, and `add` takes each batch of tokens and returns False to end the answer.
 
     async def drain(self) -> None:
         pass
@@ -435,7 +465,8 @@ class _Generator:
     def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
         tokens_before = self.tokens
         self._last_error = None
-        self._ttft_s = self._ttft_s or time.monotonic() - self._started_at
+        if not self._ttft_s:  # These are the first tokens on this holder.
+            self._ttft_s = time.monotonic() - self._started_at
         if not tokens_before:
             self._record.first_token_at = time.monotonic()
         self._transcript.feed(tokens)
@@ -447,6 +478,7 @@ class _Generator:
 
 
 def _end_of(output: Output) -> int:
+    """Return the position after the output's last token."""
     return output.start + len(output.tokens) // TOKEN_BYTES
 
 
@@ -465,7 +497,8 @@ def _encode(record: Record, transcript: Transcript, output: Output) -> _Result:
     if not transcript.format.reports_ids:
         job.prompt = b""
 
-    # A record that is too large loses its input, and if need be its output, which a stream still builds from the job.
+    # The first of three forms that is small enough is stored: the whole record, the record without its input, or the
+    # record without its output too. A client can still stream that output, because streams are built from the job.
     tokens = job.request.output_start + _end_of(output)
     marked = record.response | {"segue": record.response.get("segue", {}) | {"not_stored": TOO_LARGE}}
     without_input = Record(marked, input=[], turn=None)

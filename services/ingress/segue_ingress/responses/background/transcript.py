@@ -1,7 +1,8 @@
 """Describe a background response as a job, and build its events from that job and its tokens. This does no I/O.
 
-A job (`BackgroundJob`) holds everything that any ingress needs to generate the response or to parse its tokens: the
-request for the routers, the prompt's ids and a `JobFormat`. `handlers.accept` stores the result of `make_job`.
+A job (`BackgroundJob`, not an engine's job) holds everything that any ingress needs to generate the response or to
+parse its tokens: the request for the routers, the prompt's ids and a `JobFormat`. `handlers.accept` stores the result
+of `make_job`. When the output ends, the result of `make_ending` is stored with its last tokens.
 
 Only tokens are stored, and not events. The ingress that generates the response and every ingress that streams it each
 feed those tokens to their own `Transcript`. All must get the same events, so nothing here may depend on time,
@@ -44,10 +45,10 @@ class JobFormat:
     """The content of `BackgroundJob.format`. Jobs outlive releases, so new fields, also nested ones, need defaults.
 
     Attributes:
-        plan: How the text is parsed.
-        budget: The limits of the reasoning, if there are any.
-        style: How the parts become items.
-        turn: The prompt as the next turn will find it, if its ids can be reused.
+        plan: The markers and tools by which the text is split into reasoning, content and tool calls.
+        budget: The thinking budget, if there is one.
+        style: How the reasoning, content and calls become the items of the response.
+        turn: The data for caching the conversation's token ids for its next turn, or None if they cannot be reused.
         spliced_tokens: The prompt's tokens up to the last earlier answer whose generated ids were reused.
         key_id: The id of the API key that created the response, for the request log.
         reports_ids: Whether the `segue` object lists the token ids. The other fields are those of `InferenceRequest`.
@@ -107,7 +108,7 @@ def make_job(generation: Generation, style: OutputStyle, deadline_ms: int) -> Ba
     # The salt is a secret, and must not be stored. Each run fills in both fields again.
     job.request.tenant = ""
     job.request.tenant_salt = ""
-    _FORMAT.validate_json(job.format)  # Writing allows deeper nesting than reading.
+    _FORMAT.validate_json(job.format)  # Called only to raise, because pydantic writes deeper nesting than it reads.
     return job
 
 
@@ -119,6 +120,9 @@ def make_ending(ended_ms: int, details: Json, *, cancelled: bool, error: ApiErro
 
 class Transcript:
     """The events of one response: those of `begin`, of `feed` for all its tokens, and of `end` or `fail`.
+
+    A `ChoiceOutput` parses the tokens into pieces of text, reasoning and tool calls. A `ResponseBuilder` turns those
+    into the events of the Responses API, and into the response object.
 
     Args:
         response: The stored response object, in any status.
@@ -176,10 +180,11 @@ class Transcript:
         return self._builder.error_events(error)
 
     def _start(self) -> list[Json]:
+        """Return the event `response.in_progress` on the first call, and no events afterwards."""
         if self._started:
             return []
         self._started = True
-        return self._builder.feed(Started(self.job.request.output_start, cached_tokens=0))
+        return self._builder.feed(Started(prompt_tokens=self.job.request.output_start, cached_tokens=0))
 
     def _finish(self, output: Output) -> Iterator[Json]:
         ending = output.ending
