@@ -127,18 +127,22 @@ class Connection:
         return self.api_url()
 
     def api_key(self) -> str:
-        """Return the given key, or else the one that `segue up` has created for the API at `api_url`."""
+        """Return the given key, or else the one that `segue up` created for the API at `api_url`, or `NO_API_KEY`."""
         if self._options.api_key:
             return self._options.api_key
         if not self._options.url and not self._options.router:
             return _local_cluster("--url URL").api_key or NO_API_KEY
 
-        # A local cluster's key must be sent only to that cluster's own API.
+        # The user has named an address. A local cluster's key is used only if `--url` is that cluster's own API.
         keys = {cluster.api_url: cluster.api_key for cluster in running_clusters()}
         return keys.get(self._options.url or "") or NO_API_KEY
 
     def keys(self) -> KeyStore:
-        """Return the keys file: `--file` if it was given, or else `./keys.toml` unless only `segue up` has one."""
+        """Return the keys file that `segue keys` edits.
+
+        It is `--file` if that was given. Otherwise it is the first that exists of `./keys.toml` and the file in the
+        default state folder of `segue up`. If neither exists, it is `./keys.toml`.
+        """
         if self._options.keys_file:
             return KeysInFile(self._options.keys_file)
         in_folder = Path(KEYS_FILE)
@@ -181,7 +185,7 @@ def run(target: Target, command: Callable[[Any], Awaitable[T]], service: Role = 
     async def run_on_channel() -> T:
         channel = target.open_channel(service)
         try:
-            if isinstance(channel, FailoverChannel):
+            if isinstance(channel, FailoverChannel):  # There may be several catalogs, and a command does not retry.
                 await channel.choose_server()
             return await command(_STUBS[service](channel))
         finally:

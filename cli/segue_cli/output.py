@@ -1,4 +1,7 @@
-"""Output helpers for the commands. Results go to standard output, and progress goes to standard error."""
+"""Output helpers for the commands.
+
+Results go to standard output. Progress goes to `console`, the `rich` console on standard error that all commands share.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,10 @@ def tier_label(tier: str) -> str:
 
 
 def bar(silent: bool) -> Progress:
-    """Return a progress bar, hidden if `silent` or without a terminal. Its tasks need a `note` field."""
+    """Return a progress bar, which is hidden if `silent` is set or standard error is not a terminal.
+
+    Each task needs the field `note`, a text that is shown after its count: `add_task("chunks", note="")`.
+    """
     columns = (
         SpinnerColumn(),
         TextColumn("{task.description}"),

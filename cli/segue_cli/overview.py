@@ -2,6 +2,9 @@
 
 Workers and queues come from one router. Cache hits and TTFT are computed from the catalog's latest decision records,
 which cover every router but are written only after a request has ended (docs/routing.md, "Inspecting decisions").
+
+A decision record lists the candidates (`ranked`) and the attempts. An attempt's `choice` is an index into `ranked`. The
+record's `resumed_at` is the number of tokens that the answer already had, so it is 0 in the record that began it.
 """
 
 from __future__ import annotations
@@ -182,7 +185,7 @@ class ClusterReader:
         listed = await self._router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=RPC_TIMEOUT_S)
         pool = (await self._router.GetPool(router_pb2.GetPoolRequest(), timeout=RPC_TIMEOUT_S)).pool
 
-        # A worker can have several endpoints. It counts as drained only if all of them are.
+        # A worker can have several endpoints. It counts as drained only if an operator has taken all out of use.
         undrained = {endpoint.worker for endpoint in pool.endpoints if not endpoint.drained}
         drained = {endpoint.worker for endpoint in pool.endpoints} - undrained
         workers = [summarize_worker(status, drained, self._model_names) for status in listed.workers]
@@ -232,6 +235,7 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
     pages = load.pages
     name = status.endpoint.worker or heartbeat.worker
 
+    # `Worker.state` explains each of these states.
     if heartbeat.draining or name in drained:
         state = "draining"
     elif not status.tunnels or not status.HasField("heartbeat"):
@@ -248,7 +252,7 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
         name=name,
         state=state,
         models=[model_names.get(fingerprint, fingerprint[:_FINGERPRINT_DIGITS]) for fingerprint in fingerprints],
-        running=load.active - load.waiting,
+        running=load.active - load.waiting,  # `active` counts all accepted requests.
         lanes=heartbeat.lanes,
         waiting=load.waiting,
         queue_ms=load.queue_ms,
@@ -269,7 +273,8 @@ def summarize_traffic(records: Iterable[decisions_pb2.DecisionRecord]) -> Traffi
     first_records: dict[str, decisions_pb2.DecisionRecord] = {}
     for record in sorted(records, key=lambda record: record.decided_ms):
         last_outcomes[record.request_id] = outcome_name(record.attempts[-1])
-        if record.resumed_at == 0:
+        began_answer = record.resumed_at == 0
+        if began_answer:
             first_records[record.request_id] = record
     newest_first = reversed(first_records.values())
     requests = [_summarize_request(record, last_outcomes[record.request_id]) for record in newest_first]
@@ -318,5 +323,5 @@ def _tokens_by_source(usage: common_pb2.Usage) -> dict[str, int]:
 
 
 def _percentile(values: Sequence[float], fraction: float) -> float | None:
-    """Return the nearest-rank percentile."""
+    """Return the nearest-rank percentile, or None without values. The 0.5 percentile of 10, 20, 30 and 40 is 20."""
     return sorted(values)[math.ceil(fraction * len(values)) - 1] if values else None

@@ -9,7 +9,8 @@ output position, and an independent sampler then chooses each token again. This 
 Fields of an input line:
     id: A label, copied to the result.
     tokens, generated: Token ids of the prompt and of the output.
-    sampling: Optional sampling parameters. `token_ranges` is a grammar that cycles through `[first id, last id]`.
+    sampling: Optional sampling parameters. `token_ranges` stands in for a grammar: with `[[0, 9], [50, 59]]`,
+        the first output token must have an id from 0 to 9, the second from 50 to 59, the third from 0 to 9, and so on.
     choice: Optional index of the output among the choices of one request.
     logprobs: Optional. For each output token, `[logprob, [[top id, top logprob], ...]]`.
 
@@ -130,6 +131,7 @@ def compare(model: torch.nn.Module, generation: dict) -> dict:
     output = generation["generated"]
     sampling = generation.get("sampling") or {}
     with torch.inference_mode():
+        # Each position predicts the next token, so `logits[index]` is the prediction of `output[index]`.
         input_ids = torch.tensor([prompt + output[:-1]])
         logits = model(input_ids=input_ids, logits_to_keep=len(output)).logits[0].float().numpy()
 

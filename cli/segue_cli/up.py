@@ -63,7 +63,8 @@ def run(spec: ClusterSpec, *, fresh: bool, verbose: bool, public: bool) -> int:
         if fresh:
             clear_state(spec.state)
 
-        # Keys that an earlier run has created stay required, even without `--host`: a proxy may still forward here.
+        # Without `--keys`, a public API uses a keys file in the state folder. Once that file exists, later runs require
+        # its keys even without `--host`, because a proxy may still forward to this port.
         api_key = None
         has_own_keys = (spec.state / KEYS_FILE).exists()
         if (public or has_own_keys) and not _requires_key(spec):
@@ -130,7 +131,10 @@ class _StopSignals:
 
 
 async def _serve(spec: ClusterSpec, logs: ClusterLogs, api_key: str | None, *, public: bool) -> None:
-    """Start the cluster and the dashboard, print the summary, and stop both after a signal."""
+    """Start the cluster and the dashboard, print the summary, and stop both after a signal.
+
+    `api_key` is the key from the state folder. It is None if the API needs no key, or only the user knows one.
+    """
     # Importing the HTTP server would slow every other command down.
     from segue_cli.dashboard.server import serve_dashboard
 
@@ -140,7 +144,7 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs, api_key: str | None, *, p
     async with AsyncExitStack() as dashboard_stack, AsyncExitStack() as cluster_stack:
         with _startup_progress() as progress:
             cluster = await cluster_stack.enter_async_context(run_cluster(spec, logs, progress))
-            logs.starting = False
+            logs.starting = False  # From now on, the processes' fatal errors are shown on the terminal as well.
             router = Target(cluster.router_target)
             catalog = Target(cluster.catalog_target)
             dashboard = serve_dashboard(router, catalog, cluster.base_url, api_key=api_key or NO_API_KEY)

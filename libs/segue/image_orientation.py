@@ -17,11 +17,16 @@ _SWAP_SIDES = {5: Transpose.TRANSPOSE, 6: Transpose.ROTATE_270, 7: Transpose.TRA
 
 
 def open_image(file: bytes, reader: type[io.BytesIO] = io.BytesIO) -> PIL.Image.Image:
-    """Read the header of a file in one of `FORMATS` through `reader`. It raises the errors of `PIL.Image.open`."""
+    """Read the header of a file in one of `FORMATS`. This raises the errors of `PIL.Image.open`.
+
+    Args:
+        file: The file's bytes.
+        reader: The class of the stream through which Pillow reads them.
+    """
     try:
         return PIL.Image.open(reader(file), formats=FORMATS)
     except PIL.UnidentifiedImageError:
-        # Pillow gives up on a JPEG whose EXIF resolution has the wrong type. It skips a segment with another name.
+        # Pillow gives up on a JPEG whose EXIF resolution has the wrong type. Renaming the EXIF segment hides it.
         without_exif = file.replace(b"Exif\0\0", b"None\0\0", 1)
         return PIL.Image.open(reader(without_exif), formats=["JPEG"])
 
@@ -40,9 +45,9 @@ def upright_size(image: PIL.Image.Image) -> tuple[int, int]:
 def _orientation(image: PIL.Image.Image) -> int:
     """Return the EXIF orientation. An image whose metadata cannot be read counts as upright, as in a browser."""
     try:
-        exif = PIL.Image.Image.getexif(image)  # PNG's own method always decodes.
+        exif = PIL.Image.Image.getexif(image)  # Call the base class, because PNG's override decodes all the pixels.
         orientation: int = exif.get(Base.Orientation, _UPRIGHT)
-    except MemoryError:  # The ingress must refuse such a file, because the host would read it without a limit.
+    except MemoryError:  # The ingress hit its memory limit. It must refuse the file, as the vLLM host has no limit.
         raise
     except Exception:  # Pillow's parsers raise almost any type.
         return _UPRIGHT

@@ -10,6 +10,9 @@ images apart, and nothing between the ingress and the engine knows about them. T
     >>> find_image_spans(prompt) == [ImageSpan(start=2, end=302, image=image)]
     True
 
+The number of tokens depends on the image's size and on the model. An `ImageRule` computes it without the model's image
+processor, through one of the formulas in `FAMILIES`.
+
 This module needs only the standard library, because the vLLM host imports it.
 
 Frozen (stored caches depend on it): the encoding of the placeholder ids.
@@ -37,9 +40,13 @@ MAX_IMAGES = 100
 DIGEST_BYTES = 17
 IMAGES_PREFIX = "images/"
 KEEP_IMAGES_INTERVAL_S = 3_600
-"""How long an ingress may rely on an answer of the catalog's KeepImages."""
+"""How long an ingress may assume that an image is in the bucket, after the catalog's KeepImages has confirmed it."""
 
-# Six ids of 28 bits hold the digest, and 16 bits each for the width and the height. The top four bits mark the ids.
+# An image is encoded as a number of 168 bits: its digest (136), its width (16) and its height (16). The span's first
+# six ids each carry 28 of those bits, the highest first. The top four bits of an id mark it as a placeholder:
+#
+#     id    first        second to sixth   any further ones
+#     hex   0x5XXXXXXX   0x4XXXXXXX        0x40000000
 _ID_BITS = 28
 _ID_MASK = (1 << _ID_BITS) - 1
 _ENCODING_IDS = 6
@@ -83,7 +90,8 @@ class ImageSpan(NamedTuple):
 def find_image_spans(tokens: TokenIds) -> list[ImageSpan]:
     """Return the images of a prompt in order. Malformed placeholder ids are skipped, and the engine refuses them."""
     spans = []
-    for match in _SPAN.finditer(tokens.data[3::4]):
+    top_bytes = tokens.data[3::4]  # Each id is four bytes, little-endian. An index here is thus a token position.
+    for match in _SPAN.finditer(top_bytes):
         value = 0
         for token in tokens[match.start() : match.start() + _ENCODING_IDS]:
             value = (value << _ID_BITS) | (token & _ID_MASK)
@@ -108,7 +116,12 @@ def image_key(owner: str, digest: str) -> str:
 
 
 class Layout(NamedTuple):
-    """The model's own tokens for an image, each with its number of repetitions, and the grid that they cover."""
+    """The model's own tokens for an image.
+
+    Attributes:
+        columns, rows: The grid into which the model cuts the image.
+        tokens: The text of each token, with the number of times that it is repeated.
+    """
 
     columns: int
     rows: int
@@ -117,7 +130,9 @@ class Layout(NamedTuple):
 
 @dataclass(frozen=True)
 class ImageRule:
-    """How a model shows an image. The worker checks the rule against the model's processor before it publishes it.
+    """How a model turns an image into tokens.
+
+    The worker checks the rule against the model's processor before it publishes it.
 
     Attributes:
         family: A key of `FAMILIES`.
@@ -146,7 +161,7 @@ class TextOnly:
 
 
 class Family(NamedTuple):
-    """The models that show images in the same way.
+    """The models that turn images into tokens in the same way.
 
     Attributes:
         model_types: The prefixes of their `model_type` in config.json.
@@ -188,7 +203,7 @@ def _gemma4(width: int, height: int, *, cell: int, max_cells: int) -> Layout:
 
 
 def _smolvlm(width: int, height: int, *, longest_edge: int, tile: int, tile_tokens: int) -> Layout:
-    """The image is scaled to `longest_edge` and cut into rows of tiles, which a tile of the whole image follows."""
+    """The image is scaled to `longest_edge` and cut into square tiles. One more tile shows the whole image."""
     short = int(longest_edge / (width / height) if width >= height else longest_edge * (width / height))
     long_tiles = math.ceil(max(1, longest_edge) / tile)
     short_tiles = math.ceil(max(1, short) / tile)
@@ -208,29 +223,29 @@ def _smolvlm(width: int, height: int, *, longest_edge: int, tile: int, tile_toke
 
 FAMILIES: Mapping[str, Family] = {
     "qwen": Family(
-        ("qwen2_5_vl", "qwen3_vl", "qwen3_5", "qwen4"),
-        "<|vision_start|><|image_pad|><|vision_end|>",
-        _qwen,
-        lambda given: {
+        model_types=("qwen2_5_vl", "qwen3_vl", "qwen3_5", "qwen4"),
+        marker="<|vision_start|><|image_pad|><|vision_end|>",
+        layout=_qwen,
+        settings=lambda given: {
             "cell": given["patch_size"] * given["merge_size"],
             "min_pixels": given.get("min_pixels") or given["size"]["shortest_edge"],
             "max_pixels": given.get("max_pixels") or given["size"]["longest_edge"],
         },
     ),
     "gemma4": Family(
-        ("gemma4",),
-        "<|image|>",
-        _gemma4,
-        lambda given: {
+        model_types=("gemma4",),
+        marker="<|image|>",
+        layout=_gemma4,
+        settings=lambda given: {
             "cell": given["patch_size"] * given["pooling_kernel_size"],
             "max_cells": given["max_soft_tokens"],
         },
     ),
     "smolvlm": Family(
-        ("idefics3", "smolvlm"),
-        "<image>",
-        _smolvlm,
-        lambda given: {
+        model_types=("idefics3", "smolvlm"),
+        marker="<image>",
+        layout=_smolvlm,
+        settings=lambda given: {
             "longest_edge": given["size"]["longest_edge"],
             "tile": given["max_image_size"]["longest_edge"],
             "tile_tokens": given["image_seq_len"],

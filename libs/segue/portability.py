@@ -2,7 +2,7 @@
 
 A build of Python has only the names that its own headers had. conda-forge builds against old ones, so it lacks
 `os.memfd_create` even on a new kernel. This module therefore asks the C library or uses Linux's own numbers where it
-can. Otherwise an optimization is skipped, and a necessity has a fallback.
+can. Where a call is still missing, a mere optimization is skipped, and anything essential has a fallback.
 
 vLLM's interpreter imports this module too, so it uses only the standard library.
 """

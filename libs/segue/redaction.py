@@ -12,6 +12,7 @@ _URL_LOGIN = re.compile(r"(://)[^\s/:]{0,256}(?::\S{0,512})?(?=@)")
 _URL_QUERY = re.compile(r"""(://[^\s?]{1,512}\?)[^\s'"]+""")
 # HTTP clients quote a header that they refuse, such as a token that ends with a line break.
 _REFUSED_HEADER = re.compile(r"((?:Invalid|Illegal) header value ).*")
+# Only `redact_input` uses these two: everything up to the last "@", and everything after a word such as "token".
 _BEFORE_LAST_AT = re.compile(r"^(\w+://|).*(?=@)")
 _AFTER_SECRET_NAME = re.compile(r"""(?i)((?:key|token|secret|password)['"]?[ =:,]).*""")
 
@@ -33,7 +34,8 @@ def redact_input(value: object) -> str:
         --seed 1 --hf-token 'a b        becomes    --seed 1 --hf-token [withheld]
     """
     text = " ".join(str(value).split())
-    if "@" in text and _AFTER_SECRET_NAME.search(text):  # Either rule could remove the other's marker.
+    # If both patterns apply, the first could remove the "@" or the word by which the second finds its secret.
+    if "@" in text and _AFTER_SECRET_NAME.search(text):
         return "[withheld]"
     for pattern in (_BEFORE_LAST_AT, _AFTER_SECRET_NAME):
         text = pattern.sub(_REPLACEMENT, text)

@@ -10,6 +10,8 @@ For example, a timeout of 5 s has 50 steps of 0.1 s:
 - If the process is frozen for a minute, that costs the peer at most two steps.
 - If each iteration takes 0.5 s, it expires after 50 iterations, in which the loop could have read the peer's answer.
 
+`silence_timeout` limits a block, and `SilenceTimer` calls a function. `SilenceClock` is for a task with its own loop.
+
 Use these timeouts wherever silence marks a peer as lost. A request's deadline and an etcd lease use the wall clock.
 """
 
@@ -37,18 +39,22 @@ class SilenceClock:
     def __init__(self, step_s: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._step_s = step_s
         self._clock = clock
-        # Clocks with equal steps share their wake-ups, which cuts the cost of 400 idle tunnels to a quarter.
+        # `_counted_s` is this clock's reading at its latest step, and `_stepped_at` the real time of that step.
+        # Both start at a multiple of `step_s`, so that clocks with equal steps wake up together. That cuts the cost of
+        # 400 idle tunnels to a quarter.
         self._counted_s = self._stepped_at = clock() // step_s * step_s
 
     def now(self) -> float:
         """Return the seconds that the steps have counted. Compare it only with other readings of this clock."""
-        return self._counted_s + min(max(0.0, self._clock() - self._stepped_at), self._step_s)
+        since_step_s = max(0.0, self._clock() - self._stepped_at)
+        return self._counted_s + min(since_step_s, self._step_s)
 
     async def step(self) -> None:
         """Sleep until the next check is due."""
         due = self._stepped_at + self._step_s
         await asyncio.sleep(due - self._clock())
         self._counted_s += self._step_s
+        # Keep to the schedule after a short delay. After a long stall, skip all missed steps except one.
         self._stepped_at = max(due, self._clock() - self._step_s)
 
 
@@ -70,6 +76,7 @@ class SilenceTimer:
 
     def _schedule(self) -> None:
         loop = asyncio.get_running_loop()
+        # After a stall, the schedule continues from now, so the missed steps are not made up.
         self._due = max(self._due + self._step_s, loop.time())
         self._handle = loop.call_at(self._due, self._step)
 
@@ -89,6 +96,7 @@ async def silence_timeout(timeout_s: float) -> AsyncIterator[SilenceTimer]:
         TimeoutError: If the block is still running after `timeout_s`.
     """
     async with asyncio.timeout(None) as timeout:
+        # The timeout has no deadline of its own. The timer expires it, by giving it a deadline in the past.
         timer = SilenceTimer(timeout_s, lambda: timeout.reschedule(0))
         try:
             yield timer

@@ -7,6 +7,8 @@ status 1. Without that handler, asyncio logs the crash.
 
 Start a task with `spawn` unless its result is awaited or it belongs to a `TaskGroup`. Timers, loop callbacks and
 threads need no wrapper. An executor stores exceptions in the job's future, so await that future or catch in the job.
+
+The module also has three helpers for waiting: `shield`, `run_to_completion` and `wait_until_set`.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-_CRASH_KEY = "segue_crash"
+_CRASH_KEY = "segue_crash"  # Marks the errors that `report_crash` passes to the loop's exception handler.
 _OWN_PACKAGES = ("segue.", "segue_")
 
 # The event loop holds only weak references to tasks.
@@ -36,12 +38,13 @@ def spawn(work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
 
 
 async def shield(future: asyncio.Future[T]) -> T:
-    """Await a future that the caller's cancellation leaves running. Its error is then discarded.
+    """Await a future, but leave it running if the caller is cancelled. If it fails after that, its error is discarded.
 
-    Since Python 3.14, `asyncio.shield` logs such an error, which a client can provoke and which may quote a request.
+    Since Python 3.14, `asyncio.shield` would log that error. A client can provoke it, and it may quote a request.
     """
     if not future.done():
-        future.add_done_callback(lambda done: done.cancelled() or done.exception())  # This marks it as retrieved.
+        # Reading the exception keeps asyncio from logging it as "never retrieved".
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())
         await asyncio.wait([future])
     return future.result()
 
@@ -97,6 +100,7 @@ def handle_crashes(on_crash: Callable[[str, BaseException], None]) -> Iterator[N
         error = context.get("exception")
         if _CRASH_KEY in context:
             on_crash(context["message"], context["exception"])
+        # asyncio adds a "handle" if the error comes from a timer or another loop callback.
         elif "handle" in context and error is not None and _interrupted_own_code(error):
             # asyncio's message quotes the callback's arguments, which may contain tokens.
             on_crash("event loop callback crashed", error)
@@ -130,5 +134,6 @@ def _on_task_done(task: asyncio.Task[Any]) -> None:
 
 
 def _interrupted_own_code(error: BaseException) -> bool:
+    """Return whether the error's traceback passes through any of Segue's own modules."""
     frames = traceback.walk_tb(error.__traceback__)
     return any(frame.f_globals.get("__name__", "").startswith(_OWN_PACKAGES) for frame, _ in frames)

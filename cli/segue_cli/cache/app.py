@@ -2,6 +2,9 @@
 
 The catalog does nearly all the work. Each command passes a function to `connection.run`, which calls it with `stub`, a
 gRPC client of the catalog. `options.connected` adds the options that choose a cluster, and supplies `cluster`.
+
+`gc`, `purge`, `rebuild` and `verify --repair` each start a maintenance job in the catalog, which streams its progress.
+`client.follow_job` merges that stream into one response, whose `collected` lists the removed items.
 """
 
 from __future__ import annotations
@@ -218,23 +221,24 @@ def purge(
 
     request = maintenance_pb2.PurgeRequest(owner=owner, dry_run=dry_run, wait_ms=wait_s * 1_000)
     # The servers behind the remote engine have their own prefix caches, which Segue cannot clear.
-    unreachable = run(cluster.catalog(), remote_model_names)
+    remote_models = run(cluster.catalog(), remote_model_names)
     result = run(
         cluster.catalog(), lambda stub: follow_job(stub.Purge(request), maintenance_pb2.PurgeResponse(), silent=as_json)
     )
 
     if as_json:
         pending = [pending_to_json(item) for item in result.pending]
-        not_purged = {"pending": pending, "data_left": result.data_left, "unreachable_models": unreachable}
+        not_purged = {"pending": pending, "data_left": result.data_left, "unreachable_models": remote_models}
         print_json(removals_to_json(result, dry_run) | not_purged)
     else:
         tables.print_purge(result, dry_run)
-        if unreachable:
+        if remote_models:
             console.print(
-                f"purge cannot reach vLLM's own cache in the remote servers of {', '.join(unreachable)}; "
+                f"purge cannot reach vLLM's own cache in the remote servers of {', '.join(remote_models)}; "
                 "restart those servers to clear it",
                 markup=False,
             )
+    # `pending` lists the workers and volumes that have not finished. `data_left` means that the bucket may have more.
     if result.pending or result.data_left:
         raise typer.Exit(_EXIT_PENDING)
 
@@ -268,11 +272,12 @@ def rebuild(
         published = f"{result.published} chunks {'would be published' if dry_run else 'published'}"
         typer.echo(f"{result.objects} objects, {published}, {result.already_present} already present")
 
+    # Of the objects that could not be used, only the unreadable ones are worth a second run.
     problems = []
     unreadable = sum(item.reason == "unreadable" for item in result.unusable)
     if unreadable:
         problems.append(f"{unreadable} objects could not be read")
-    if not (result.owns_bucket or dry_run):
+    if not (result.owns_bucket or dry_run):  # Only the one cluster that owns a bucket may store chunks in it.
         problems.append("this cluster still does not own the bucket")
     if problems:
         fail(f"{', and '.join(problems)}: check the object store, and run the command again")

@@ -1,6 +1,6 @@
 """Catalog calls for `segue cache` that need paging, several requests or a progress bar.
 
-`stub` is the generated asyncio catalog client. It is typed as `Any` because its stubs describe the blocking client.
+`stub` is the catalog's asyncio gRPC client. It is typed as `Any`, because the generated types describe a blocking one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ JobMessage = TypeVar(
 async def iter_pages(
     stub: Any, *, fingerprint: str = "", owner: str = "", hash_prefix: str = ""
 ) -> AsyncIterator[Sequence[chunks_pb2.ListedChunk]]:
-    """Yield pages of the chunks that match the filters, ordered by owner id and hash."""
+    """Yield the matching chunks by owner id and hash, one response at a time. An empty filter matches any chunk."""
     request = chunks_pb2.ListChunksRequest(fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix)
     while True:
         page = await stub.ListChunks(request)

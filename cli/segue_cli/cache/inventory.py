@@ -1,4 +1,8 @@
-"""Summarize the catalog's responses and convert them into the documents that `segue cache --json` prints."""
+"""Summarize the catalog's responses and convert them into the documents that `segue cache --json` prints.
+
+A `Chunk` is the catalog's record of a chunk. It has one receipt for each of its objects, with the object's layer group,
+key and size. A `ListedChunk` adds the variant's fingerprint and the time of the last use.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,14 @@ def reason_label(item: maintenance_pb2.Collected) -> str:
 
 @dataclass
 class OwnerSummary:
-    """Totals over one tenant's chunks of one model.
+    """Totals over one tenant's chunks of one variant.
 
     Attributes:
+        fingerprint: Identifies the variant.
+        owner: Identifies the tenant.
         chunks: Number of full chunks.
-        tails: Number of partial chunks.
-        tokens: Tokens in the full and partial chunks together.
+        tails: Number of tails.
+        tokens: Tokens in the full chunks and the tails together.
         bytes: Size of their objects.
         used_ms: The latest use of any of these chunks, in Unix milliseconds.
     """
@@ -84,7 +90,7 @@ def removals_to_json(
     result: maintenance_pb2.CollectGarbageResponse | maintenance_pb2.PurgeResponse | maintenance_pb2.RepairResponse,
     dry_run: bool,
 ) -> dict[str, Any]:
-    """Convert the removed items and the totals of a maintenance job."""
+    """Convert the removed (`collected`) items and the totals of a garbage collection, a purge or a repair."""
     return {
         "dry_run": dry_run,
         "collected": [fields_to_json(item) | {"reason": reason_label(item)} for item in result.collected],

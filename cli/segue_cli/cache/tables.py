@@ -2,6 +2,9 @@
 
 Everything is laid out for 80 columns. Totals give fingerprints and owner ids in full, because other commands take them
 as arguments. Chunk hashes are abbreviated, because commands accept any unique prefix of them.
+
+The output says "model" for a variant's fingerprint. A chunk has one receipt for each of its objects, and `Collected`
+is an item that the catalog has removed.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ def format_size(size: float) -> str:
 
 
 def print_summaries(summaries: Sequence[OwnerSummary]) -> None:
-    """Print one table per model with a row per owner. The summaries must be sorted by model."""
+    """Print one table per variant with a row per owner. The summaries must be sorted by fingerprint."""
     if not summaries:
         typer.echo("no chunks found")
     for index, (fingerprint, rows) in enumerate(groupby(summaries, key=lambda summary: summary.fingerprint)):
@@ -115,7 +118,7 @@ def print_purge(result: maintenance_pb2.PurgeResponse, dry_run: bool) -> None:
     for item in result.pending:
         volume = f", volume {item.volume_id}" if item.volume_id else ""
         print_problem(f"pending: worker {item.worker}{volume}", _PENDING_REASONS[item.reason])
-    if result.data_left:
+    if result.data_left:  # The tenant kept storing data, or the catalog may not remove unfinished uploads.
         remedy = "Revoke the tenant's API keys, and check that the catalog may list and abort multipart uploads."
         print_problem("pending: the bucket", remedy)
     if result.pending or result.data_left:

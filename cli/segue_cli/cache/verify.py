@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 _CONCURRENT_CHUNKS = 4
 _READ_TIMEOUT_S = 60.0
+# The values of `ObjectError.reason` which mean that an object's bytes do not match its key.
 _CORRUPT_REASONS = ("truncated", "malformed", "content_mismatch", "swapped")
 _MAX_CORRUPT_KEYS = 10_000  # They must fit into one gRPC message. A second repair takes the rest.
 
@@ -150,7 +151,10 @@ def _open_store(bucket: S3Config) -> AsyncS3Client:
 
 
 def _parent_id(fingerprint: str, chunk_hash: str, end: int) -> int:
-    """Identify a full chunk that ends at token `end`. One integer per chunk keeps a large cache's listing small."""
+    """Identify a full chunk that ends at token `end`. One integer per chunk keeps a large cache's listing small.
+
+    A child starts where its parent ends, so it finds the same id from its own `parent` and `start`.
+    """
     return hash((fingerprint, chunk_hash, end))
 
 
@@ -190,7 +194,10 @@ class _ChunkChecker:
 def has_remaining_faults(
     verification: Verification, repair: maintenance_pb2.RepairResponse | None, dry_run: bool
 ) -> bool:
-    """Return whether any faulty chunk is still published after the repair, if there was one."""
+    """Return whether any faulty chunk is still published after the repair, if there was one.
+
+    A repair reports the objects that it found `missing`, and the chunks that it has removed (`collected`).
+    """
     faulty = {(fault.fingerprint, fault.hash) for fault in verification.faults}
     if repair is not None:
         faulty |= {(missing.fingerprint, missing.hash) for missing in repair.missing}

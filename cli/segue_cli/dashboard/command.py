@@ -1,4 +1,8 @@
-"""The `segue dashboard` command, which checks its options and runs the web server in `server` until Ctrl-C."""
+"""The `segue dashboard` command, which checks its options and runs the web server in `server` until Ctrl-C.
+
+`options.connected` adds the options for the addresses and credentials of the router, the HTTP API and the catalog. It
+passes their values to the command as `cluster`. The page needs the router, and shows less without the other two.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ def dashboard(cluster: Connection, port: Port = 0) -> None:
     api_key = cluster.api_key()
     if url is not None and not _is_http_url(url):
         fail(f"--url {url!r} is not a URL: use the form http://HOST:PORT/v1")
-    if port and not port_is_free(port):
+    if port and not port_is_free(port):  # With port 0, the server chooses a free one.
         fail(str(PortTakenError(port)))
 
     async def serve() -> None:
@@ -45,6 +49,7 @@ def dashboard(cluster: Connection, port: Port = 0) -> None:
 
 
 def _is_http_url(url: str) -> bool:
+    """Return whether a client can connect to the URL. It may leave out the port, but cannot dial port 0."""
     try:
         parts = urlsplit(url)
         port = parts.port  # Reading the property validates the port.

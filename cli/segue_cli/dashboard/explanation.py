@@ -2,6 +2,15 @@
 
 A decision record lists the candidates, best first (`ranked`), and the attempts. An attempt's `choice` is an index into
 `ranked`. The record does not name the rule that decided, so this module infers it. docs/routing.md has the rules.
+
+It goes by these fields:
+
+- A candidate's `penalty_ms` charges it for delaying other requests with a prefill that another candidate avoids. The
+  router ranks by the score `ttft_ms + penalty_ms`.
+- `pruned` counts the workers that were not ranked, by reason. The reason `not-preferred` means that the router
+  considered only the worker that had just computed the same input.
+- `avoid` names the workers that were ranked last, because they had recently failed this request.
+- `spread` is set if slower candidates counted as tied, to spread a burst of requests that share a prefix.
 """
 
 from __future__ import annotations

@@ -88,7 +88,10 @@ async def serve_dashboard(
 
 
 class _Api:
-    """The page's API. Errors have the same JSON form as the ingress's, so the page handles both alike."""
+    """The page's API. It reads the cluster's state through `reader`, and relays the page's chat to the ingress.
+
+    Errors have the same JSON form as the ingress's, so the page handles both alike.
+    """
 
     def __init__(self, reader: ClusterReader, http: httpx2.AsyncClient, api_url: str | None, api_key: str) -> None:
         self._reader = reader

@@ -1,7 +1,8 @@
 """The commands `segue decisions list` and `show`, which read decision records from the catalog.
 
 A router writes one record for each plan, so a request that was resumed or planned again has several records.
-`options.connected` adds the options that choose a cluster, and supplies the parameter `cluster`.
+`options.connected` adds the options that choose a cluster, and supplies the parameter `cluster`. `connection.run`
+calls a function with `stub`, the catalog's gRPC client.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ Plan = Annotated[int, typer.Option(min=0, metavar="N", help="Only this plan of t
 async def _list_records(
     stub: Any, query: decisions_pb2.ListDecisionsRequest
 ) -> AsyncIterator[decisions_pb2.DecisionRecord]:
-    """Yield all matching records, newest batch first, fetching one page at a time."""
+    """Yield all matching records. They are stored in batches and come newest batch first, so only roughly in order."""
     while True:
         page = await stub.ListDecisions(query)
         for record in page.records:

@@ -1,4 +1,14 @@
-"""Convert between decision records and the text of `segue decisions`: filter values, enum names and JSON."""
+"""Convert between decision records and the text of `segue decisions`: filter values, enum names and JSON.
+
+A decision record describes one plan. protos/segue/v1/decisions.proto explains all its fields. The less obvious are:
+
+    ranked           The candidates, best first. An attempt's `choice` is an index into this list.
+    pruned           The number of workers and candidates that were not ranked, by reason.
+    resumed_at       The number of generated tokens that were delivered before this plan.
+    facts_revision   The etcd revision of the chunk lookup, or 0 if the router used only its cached catalog entries.
+    avoid            The workers that were ranked last, because they had recently failed this request.
+    spread           Whether slower candidates counted as tied, to spread a burst of requests that share a prefix.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +22,14 @@ _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
 
 
-def _enum_names(enum: Any, prefix: str) -> dict[int, str]:
+def _enum_names(enum: Any, name_prefix: str) -> dict[int, str]:
     """Return a protobuf enum's names by number. ATTEMPT_OUTCOME_TIMED_OUT, for example, becomes `timed-out`."""
-    return {number: name.removeprefix(prefix).lower().replace("_", "-") for name, number in enum.items()}
+    return {number: name.removeprefix(name_prefix).lower().replace("_", "-") for name, number in enum.items()}
 
 
-def _specified_names(enum: Any, prefix: str) -> dict[int, str]:
+def _specified_names(enum: Any, name_prefix: str) -> dict[int, str]:
     """Like `_enum_names`, but without the number 0, which means "unspecified"."""
-    return {number: name for number, name in _enum_names(enum, prefix).items() if number != 0}
+    return {number: name for number, name in _enum_names(enum, name_prefix).items() if number != 0}
 
 
 _OUTCOME_NAMES = _specified_names(decisions_pb2.AttemptOutcome, "ATTEMPT_OUTCOME_")
@@ -46,9 +56,9 @@ def decline_name(attempt: decisions_pb2.DecisionAttempt) -> str:
     return _DECLINE_NAMES.get(attempt.decline, "unknown") if attempt.decline else ""
 
 
-def tier_name(prefix: common_pb2.Candidate | common_pb2.TierTokens) -> str:
+def tier_name(message: common_pb2.Candidate | common_pb2.TierTokens) -> str:
     """Return the tier of a candidate's cached prefix or of restored tokens; `none` means a full prefill."""
-    return _TIER_NAMES.get(prefix.tier, "unknown")
+    return _TIER_NAMES.get(message.tier, "unknown")
 
 
 def parse_reason(name: str) -> ReasonFilter:

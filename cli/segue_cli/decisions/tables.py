@@ -2,6 +2,9 @@
 
 A decision record lists the candidates, best first (`ranked`), and the attempts. An attempt's `choice` is an index into
 `ranked`. A resumed stream's input is its prompt plus the `resumed_at` tokens that it had already generated.
+
+`pruned` counts the workers and candidates that were not ranked. `avoid` names the workers that were ranked last,
+because they had recently failed the request. `facts_revision` is the etcd revision of the router's chunk lookup.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ def print_decision(record: decisions_pb2.DecisionRecord) -> None:
 
 
 def _summary(record: decisions_pb2.DecisionRecord) -> Table:
-    table = _table(["", ""], [])
+    table = _table(text_columns=["", ""], value_columns=[])
     table.show_header = False
     resumed = f", resumed after {record.resumed_at} generated tokens" if record.resumed_at else ""
     table.add_row("request", f"{record.request_id}, plan {record.plan_id}")
@@ -105,6 +108,7 @@ def _candidates(record: decisions_pb2.DecisionRecord) -> Table:
 
 
 def _table(text_columns: Sequence[str], value_columns: Sequence[str]) -> Table:
+    """Create a table with these headings. Text columns wrap, and value columns are aligned to the right."""
     table = Table(box=None, header_style="bold", pad_edge=False, collapse_padding=True)
     for heading in text_columns:
         table.add_column(heading, overflow="fold")

@@ -68,7 +68,7 @@ class AdminClient:
         return response
 
     async def page_size(self) -> int:
-        """Return the tokens per KV cache page (vLLM's block size) that the workers report."""
+        """Return the tokens per KV cache page (vLLM's block size), as soon as a worker has reported it."""
         async for _ in poll("the router has a worker's heartbeat"):
             response = await self.router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_RPC_TIMEOUT_S)
             size = max((status.heartbeat.page_tokens for status in response.workers), default=0)
@@ -88,6 +88,8 @@ class AdminClient:
 
     async def wait_until_durable(self, tokens: Sequence[int], on_ssd_of: str | None = None) -> None:
         """Wait until the catalog lists the KV cache of `tokens`, rounded down to what the engine can checkpoint.
+
+        A tail is a multiple of the model's `tail_tokens`. If that is 16, then 1,100 tokens are stored up to 1,088.
 
         A model with sparse layer groups can be restored only where their windows are stored, which they are at the end
         of a prompt or of a turn. For such a model, `tokens` must end at one of these.
@@ -114,7 +116,7 @@ class AdminClient:
                 worker = await describe(on_ssd_of, self._cluster)
                 for chunk_hash, groups in groups_by_hash.items():
                     groups.intersection_update(_groups_on_ssd(worker.observation, chunk_hash))
-                if not all(groups_by_hash.values()):
+                if not all(groups_by_hash.values()):  # Some chunk has no object on that SSD yet.
                     continue
 
             if _restorable_tokens(model, chunks, groups_by_hash) >= length:
@@ -158,7 +160,10 @@ class AdminClient:
 
 
 def _groups_on_ssd(heartbeat: worker_pb2.Heartbeat, chunk_hash: str) -> set[str]:
-    """Return the layer groups of a chunk that the heartbeat reports in the worker's SSD tier."""
+    """Return the layer groups of a chunk that the heartbeat reports in the worker's SSD tier.
+
+    Each entry of `held` is for one tier and one layer group. Its `added` has the shortened hashes of chunks.
+    """
     on_ssd = [objects for objects in heartbeat.held if objects.tier == common_pb2.TIER_SSD]
     return {objects.group for objects in on_ssd if short_hash(chunk_hash) in objects.added}
 
@@ -177,7 +182,7 @@ def is_routable(status: router_pb2.WorkerStatus) -> bool:
     """Return whether the router that reported this status would send requests to the worker."""
     # After a restart, the latest heartbeat may still be from the worker's previous process.
     heartbeat_is_current = status.heartbeat.epoch == status.endpoint.epoch
-    is_reachable = status.listed and status.tunnels > 0
+    is_reachable = status.listed and status.tunnels > 0  # A listed worker is in the endpoint map.
     return heartbeat_is_current and is_reachable and not status.heartbeat.draining
 
 
@@ -191,7 +196,10 @@ async def drain(target: str, grace_ms: int = 20_000) -> worker_pb2.DrainResponse
 
 
 async def describe(target: str, cluster: Cluster | None = None) -> worker_pb2.DescribeResponse:
-    """Return the identity, running requests and KV cache usage of the worker at HOST:PORT. TLS needs `cluster`."""
+    """Return the identity, running requests and heartbeat (`observation`) of the worker at HOST:PORT.
+
+    If the worker requires TLS, pass its `cluster`, which has the certificates.
+    """
     channel = cluster.open_channel(target, Role.WORKER) if cluster else _plain_channel(target)
     async with channel:
         response: worker_pb2.DescribeResponse = await worker_pb2_grpc.WorkerStub(channel).Describe(

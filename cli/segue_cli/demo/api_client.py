@@ -37,7 +37,7 @@ class TierShare(BaseModel):
 
 
 class AttemptDetail(BaseModel):
-    """One attempt that delivered tokens: an entry of `segue.attempt_details`."""
+    """An entry of `segue.attempt_details`: one attempt that delivered tokens, after the first `resumed_at` ones."""
 
     worker: str
     resumed_at: int
@@ -50,7 +50,7 @@ class AttemptDetail(BaseModel):
 
 
 class Served(BaseModel):
-    """The `segue` object of a response, which docs/api.md describes field by field."""
+    """How a request was served: the `segue` object that Segue adds to a response. docs/api.md describes each field."""
 
     request_id: str
     worker: str
@@ -128,7 +128,7 @@ class Answer:
 
     @property
     def generation(self) -> Generation:
-        """This answer in the form that the reference model checks."""
+        """This answer as an input for `segue_cli.exactness`, which compares its tokens with those of transformers."""
         return Generation(self.served.request_id, self.served.prompt_token_ids, self.served.token_ids, self.sampling)
 
 
@@ -158,16 +158,17 @@ class BackgroundStream:
 
     @property
     def resumed_at(self) -> int:
-        """The number of stored tokens after which generation was last resumed, or 0 if it was not resumed.
+        """The number of stored tokens from which the last ingress continued, or 0 if one ingress did all the work.
 
-        One ingress at a time runs a background response. If it dies, the next continues from the stored tokens.
+        One ingress at a time runs a background response. If it dies, the next continues from the stored tokens. The
+        finished response lists only the last ingress's attempts, so the first in the list began where it took over.
         """
         attempts = self.response["segue"].get("attempt_details")
         return int(attempts[0]["resumed_at"]) if attempts else 0
 
     @property
     def answer(self) -> Answer:
-        """The text deltas as one answer. Its `served` describes only the work since the last resume."""
+        """The text deltas as one answer. Its `served` lists only the attempts of the last ingress."""
         text = "".join(event["delta"] for event in self.events if event["type"] == "response.output_text.delta")
         served = Served.model_validate(self.response["segue"])
         return Answer.measure(text, self.response["status"], served, self.start, self.arrivals)
@@ -201,10 +202,12 @@ class ApiClient:
     ) -> BackgroundStream:
         """Stream a greedy background response of exactly `tokens` tokens, and reconnect whenever the stream breaks."""
         url = self._base_url + "/responses"
-        stream = BackgroundStream(time.perf_counter())
+        stream = BackgroundStream(start=time.perf_counter())
         body = {"model": self.model, "input": question, "max_output_tokens": tokens, "temperature": 0}
         body |= {"ignore_eos": True, "background": True, "stream": True}
         request = self._http.build_request("POST", url, json=body, headers=_REPORT_IDS, timeout=_TIMEOUT_S)
+
+        # Each iteration is one connection. `poll` sleeps between them, and raises `WaitTimeoutError` at the timeout.
         async for _ in poll("the background response ends", _BACKGROUND_TIMEOUT_S, _RECONNECT_INTERVAL_S):
             with suppress(httpx2.TransportError):
                 await self._read_events(request, stream, on_delta)

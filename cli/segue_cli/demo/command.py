@@ -32,11 +32,12 @@ from segue_cli.exactness import ReferenceFailedError
 
 _EXPECTED_ERRORS = (*START_ERRORS, ReferenceFailedError, StreamBrokenError)
 
-# Segue restores KV cache only if that beats prefill, and a fast device prefills the demo's small model sooner than the
-# stores can deliver its cache. These limits make its prefill take seconds on any device, as that of a large model does.
+# Segue restores KV cache only if that is faster than prefill. With the demo's small model, prefill would win on a fast
+# device. These two limits slow it down to seconds on any device, which is what a large model's prefill takes.
 _MAX_THREADS = 2
 _GPU_STEP_TOKENS = 4
-# On a busy machine, the defaults would give up a restore or a lookup, or hedge an SSD read from the object store.
+# The demo checks which tier served each request. With the default timeouts, a busy machine could change that: a slow
+# restore or catalog lookup would be given up, and a slow SSD read would be repeated from the object store (hedged).
 _LONG_WORKER_TIMEOUTS = {"restore_slack_ms": "60000", "min_hedge_delay_ms": "60000"}
 _LONG_ROUTER_TIMEOUTS = {"lookup_budget_ms": "2000"}
 
@@ -70,7 +71,7 @@ class _Timeline:
 
 def run(spec: ClusterSpec, report_dir: Path) -> int:
     """Run the demo on a temporary cluster, and write its report. Return the exit code: 0 if every check passed."""
-    # Triton's GPU kernels would otherwise round float32 products to TF32, unlike the reference.
+    # Triton's GPU kernels would otherwise round float32 products to TF32, and so differ from transformers.
     os.environ.setdefault("TRITON_F32_DEFAULT", "ieee")
     spec = demo_spec(spec)
     engine = spec.engine
@@ -118,7 +119,7 @@ def demo_spec(spec: ClusterSpec) -> ClusterSpec:
         return replace(spec, worker_settings=ECHO_WORKER_SETTINGS)
 
     given = spec.worker_settings
-    # Tokens are compared with a float32 reference, so a GPU must not use its 16-bit default.
+    # Tokens are compared with those of transformers in float32, so a GPU must not use its 16-bit default.
     settings = {"dtype": "float32", **_LONG_WORKER_TIMEOUTS, **given}
     if spec.gpus:
         settings |= {"lanes": "1", "max_num_batched_tokens": str(_GPU_STEP_TOKENS)}

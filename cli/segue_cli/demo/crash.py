@@ -1,8 +1,12 @@
 """The demo's step that kills every process, including etcd and the object store, during a background response.
 
-The client sees a token only after it is stored, so generation runs ahead of it, and a fast worker could finish a short
-answer before the kill. The answer's length therefore follows from the decode rate of the earlier turns. The finished
-response tells where it was resumed, and if the kill still came too late, the step is repeated with a longer answer.
+The kill must fall in the middle of the answer. But the client sees a token only after it has been stored, and a fast
+worker may have finished a short answer by then. The step therefore works as follows:
+
+1. Choose a length that takes `_DECODE_S` to generate, at the decode rate of the earlier turns.
+2. Kill the cluster after the first few deltas. The supervisor restarts it, and the client reconnects.
+3. Read from the finished response after how many tokens it was resumed (`resumed_at`). If that is 0, the kill came too
+   late, so repeat the step with a longer answer.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Echo workers speak the real protocol and keep a real prefix cache index, but only pretend to compute. They have no KV
 cache tensors, so this script cannot show checkpoints or restores.
+
+`api` sends the requests, and `admin` inspects the cluster. `report` collects the requests as turns, and records checks
+without stopping at a failed one. An answer's `served` is the server's account of its workers and tokens.
 """
 
 from __future__ import annotations
@@ -72,6 +75,7 @@ async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient
 
 
 def _check_exactness(report: Report, turn: Turn, undisturbed: Answer) -> None:
+    """Compare a resumed turn with an undisturbed answer, and record the result both in the turn and as a check."""
     turn.exact = turn.served.token_ids == undisturbed.served.token_ids
     report.check(f"{turn.name}: matches an undisturbed stream", turn.exact, turn.exact)
 

@@ -1,6 +1,9 @@
 """Collect the demo's requests and checks, and present them as a table, a JSON document and a chart.
 
 The scenarios of `segue demo` fill in a `Report` as they run, and `command` prints and saves it at the end.
+
+An `Answer` has a response's text, and the latencies that the client measured. Its `served` is the server's account: the
+workers, the token counts, and the tier of the cached prefix, which is `none` after a full prefill.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ class Turn:
 
     @property
     def tiers(self) -> list[str]:
-        """The tiers that supplied the cached prefix, under their API names."""
+        """The tiers that supplied the cached prefix, under their API names. A restore can draw on several."""
         return list(self.served.restored_by_tier) or [self.served.tier]
 
     def to_json(self) -> dict[str, object]:

@@ -9,6 +9,9 @@
 7. Every generated token is compared with transformers.
 
 The checks concern where each turn's KV cache came from, and how many tokens it computed. Times are only reported.
+
+Each request becomes a `Turn` of the report. Its `served` is the server's account of the worker, tiers and token counts.
+`answer.processed` is the prompt and the output without the last token: the tokens that have KV cache.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ _MAX_TIE_FRACTION = 0.001  # The share of all generated tokens that may differ f
 
 
 class Scenario:
-    """One run of the script. `home` is the worker that the router chooses for the first turn, `other` the second.
+    """One run of the script. `home` is the worker that serves the first turn, and `other` is the remaining one.
 
     Args:
         cluster: The running cluster.
@@ -173,7 +176,7 @@ class Scenario:
 
     @asynccontextmanager
     async def _drained(self, worker: WorkerHandle) -> AsyncIterator[None]:
-        """Take a worker out of service, so that the router has to choose the other one."""
+        """Drain and stop a worker, so that the router has to choose the other one. Restart it after the block."""
         epoch = (await describe(worker.target)).endpoint.epoch
         result = await drain(worker.target)
         clean = result.clean and not result.unpublished

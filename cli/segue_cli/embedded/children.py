@@ -83,8 +83,9 @@ class ChildSpec:
 class State(enum.Enum):
     """The lifecycle of a child.
 
-    A child goes from STARTING to READY when its probe succeeds. After a crash in either state, it is WAITING for the
-    restart delay and then STARTING again. It has ENDED for good once it is stopped, or crashes and may not restart.
+    STARTING  -- the probe succeeds -->  READY
+    STARTING or READY  -- a crash -->  WAITING  -- the restart delay -->  STARTING
+    any state  -- `stop`, or a crash after which no restart is allowed -->  ENDED
     """
 
     STARTING = "starting"
@@ -285,12 +286,16 @@ class Child:
 
 
 class Supervisor:
-    """Own a set of children. Leaving the async context stops them all; cancelling the exit kills them at once."""
+    """Own a set of children, as an async context manager.
+
+    Leaving the context stops them all gracefully. If the task is cancelled during that, the rest are killed at once.
+    """
 
     def __init__(self, sink: Sink | None = None) -> None:
         self._sink: Sink = sink or (lambda _name, _line: None)
         self._tasks: dict[Child, asyncio.Task[None]] = {}
-        # Receives the first crash during `run_first_start`. It stays set if that start fails, and is otherwise None.
+        # While this is None, crashed children restart. `run_first_start` sets it to a future for the first crash, and
+        # resets it only if the start succeeds.
         self._fatal_crash: asyncio.Future[ChildFailedError] | None = None
 
     @property
@@ -342,7 +347,7 @@ class Supervisor:
         self._fatal_crash = None
 
     def _on_crash(self, error: ChildFailedError) -> bool:
-        """Return whether a crashed child may be restarted, which it may not during or after a failed first start."""
+        """Return whether a crashed child may be restarted. During the first start, report the crash to it instead."""
         if self._fatal_crash is None:
             return True
         if not self._fatal_crash.done():

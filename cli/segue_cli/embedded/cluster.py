@@ -69,7 +69,10 @@ START_ERRORS = (
 _RAM_SHARE = 0.1
 """Fraction of the memory that the workers' RAM tiers split equally."""
 _SSD_SHARE = 0.35
-"""Fraction of the disk budget that the workers' SSD tiers split equally."""
+"""Fraction of the disk budget that the workers' SSD tiers split equally.
+
+The disk budget is the space for all of the cluster's caches together, which `state.cache_budget_bytes` chooses.
+"""
 _BUCKET_SHARES = {"cache_budget_bytes": 0.45, "temporary_image_bytes": 0.1, "decision_bytes": 0.02}
 """Fractions of the disk budget, by catalog setting. The rest allows for metadata, and for eviction lagging behind."""
 _TLS_FILES = {"tls_cert_file": "tls.crt", "tls_key_file": "tls.key", "tls_ca_file": "ca.crt"}
@@ -161,7 +164,8 @@ class Cluster:
         etcd, s3, catalog, routers, ingresses: The processes. `start` creates them.
         workers: The workers, by name.
         model_folders: The folder of each model, by served name.
-        placements: The GPUs of each worker, by its name.
+        placements: The GPUs of each worker, by its name. If several workers share GPUs, their placements also give
+            each one's fraction of the memory, and the index of the previous worker on the same GPUs.
         context_lengths: The tokens of context that each worker reported at the start, by its name.
         tenant_secret: The secret from which tenant salts are derived, in hex.
     """
@@ -268,7 +272,8 @@ class Cluster:
         """Start all processes in dependency order, and wait until requests can reach every worker."""
         disk_bytes = await asyncio.to_thread(cache_budget_bytes, self.spec.state, len(self.spec.gpus))
         await self._start_stores_and_fetch_models()
-        # This comes after the models have been checked, so that a mistyped name does not cost any worker its SSD tier.
+        # Empty the SSD tiers of workers that only an earlier run had. The models are checked first, so that a mistyped
+        # command deletes nothing.
         workers_with_ssd = self._worker_names if self.spec.engine in ("native", "vllm") else []
         await asyncio.to_thread(empty_unused_ssd_tiers, self.spec.state, workers_with_ssd)
 
@@ -276,8 +281,8 @@ class Cluster:
         await self._start_catalog(disk_bytes)
         await self._remove_earlier_names()
 
-        # Processes stop in reverse order, and the routers must stop before the workers. A draining worker that still
-        # has a router would wait for the next turns of its conversations.
+        # The workers are spawned before the routers, so that they stop after them. A draining worker that still had a
+        # router would wait for the next turns of its conversations.
         self._progress("starting the router and the ingress, loading the workers", 0.5)
         await self._spawn_workers(disk_bytes)
         self._spawn_routers()
@@ -358,7 +363,10 @@ class Cluster:
         await self.catalog.wait_started()
 
     async def _remove_earlier_names(self) -> None:
-        """Keep the API from listing an earlier run's models, or using its chat templates. Their KV cache stays."""
+        """Remove the served model names that an earlier run left in the catalog. Their KV cache stays.
+
+        The API would otherwise list those models, and use their chat templates.
+        """
         async with self.open_channel(self.catalog_target, Role.CATALOG) as channel:
             catalog = catalog_pb2_grpc.CatalogStub(channel)
             listing = await catalog.ListModels(registration_pb2.ListModelsRequest(), timeout=_CALL_TIMEOUT_S)
@@ -396,8 +404,8 @@ class Cluster:
         placement = self.placements[name]
         chunk_dir = spec.state / "workers" / name
 
-        # Most workers get the prepared folder. vLLM may run code from the user's own folder but not from a download,
-        # so a vLLM worker gets the hub id or path as the user gave it, and can tell which of the two it has.
+        # Most workers get the folder that `_prepare` returned. A vLLM worker gets the user's own hub id or path, since
+        # it must tell the two apart: it may run model code from the user's folder, but not from a download.
         source = self._models[model]
         keeps_source = spec.engine == "vllm" and not source.startswith("s3://")
 
@@ -523,6 +531,7 @@ async def _connected_workers(cluster: Cluster, router_target: str) -> dict[str, 
     async with cluster.open_channel(router_target, Role.ROUTER) as channel:
         router = router_pb2_grpc.RouterStub(channel)
         response = await router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_CALL_TIMEOUT_S)
+    # A listed worker is in the endpoint map. The sequence number is 0 until its first heartbeat has arrived.
     connected = [status for status in response.workers if status.listed and status.heartbeat.sequence > 0]
     return {status.endpoint.worker: status.heartbeat.max_context for status in connected}
 

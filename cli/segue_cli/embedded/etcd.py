@@ -130,7 +130,7 @@ class EtcdServer:
         return self.binary.safe_to_kill
 
     async def ready(self) -> bool:
-        """Return whether the server has elected itself leader and can accept writes."""
+        """Return whether the server has elected itself leader and can accept writes. If so, remove `_NEVER_READY`."""
         has_leader = await asyncio.to_thread(self._status_has_leader)
         if has_leader:
             (self.data_dir / _NEVER_READY).unlink(missing_ok=True)

@@ -101,8 +101,10 @@ def empty_unused_ssd_tiers(folder: Path, used: Collection[str]) -> None:
     """Delete the chunks in the SSD tiers of all workers except those named in `used`.
 
     An earlier run may have had more workers. Only a running worker evicts from its tier, so their chunks would stay on
-    the disk forever. Each tier keeps its file `node`, which holds the volume's id. A worker that returns needs that id
-    to confirm the purges that are pending for its volume.
+    the disk forever.
+
+    Each tier keeps its file `node`, which holds the id under which the catalog knows the tier (its volume id). A worker
+    that returns needs that id to confirm the purges that it has missed.
     """
     # A folder without that file is not a tier, and may belong to the user.
     for volume_id_file in list(folder.glob("workers/worker-*/node")):

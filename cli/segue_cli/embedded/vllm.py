@@ -73,7 +73,7 @@ def gpus_per_worker(arguments: str) -> int:
 
 
 def _value(arguments: str, pattern: str) -> str | None:
-    """Return the value of the last flag whose name matches. As in vLLM, the flags of a `--config` file come first."""
+    """Return the value of the last flag whose name matches. As in vLLM, flags override a `--config` file."""
     flags = _flags(arguments)
     config_file = dict(flags).get("--config")
     if config_file:

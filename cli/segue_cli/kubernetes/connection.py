@@ -34,7 +34,8 @@ _PORTS = {"segue-router": 7000, "segue-catalog": 7000, "segue-ingress": 8000, "s
 _BUNDLED_S3_ENDPOINT = "https://segue-minio:9000"
 # The Secrets with a client certificate, in order of preference. The viewer's allows the commands that change nothing.
 _CERTIFICATES = ("segue-operator-tls", "segue-viewer-tls")
-# A renewal comes weeks before the expiry. This interval is short because it bounds the outage after the CA is replaced.
+# How often the certificate is read again. An ordinary renewal comes weeks before the expiry, and is not urgent. But
+# after the CA is replaced, new connections fail until the next read.
 _CERTIFICATE_REFRESH_S = 60.0
 _MAX_EDIT_ATTEMPTS = 10
 
@@ -121,7 +122,11 @@ class KubernetesConnection(Connection):
         return Target(forward.address, transport, label=label, problem=lambda: forward.problem)
 
     def _forward(self, service: str, *, required: bool) -> Forward:
-        """Return the service's forward. Unless it is `required`, it may still be waiting for a pod."""
+        """Return the service's forward, and start it on first use.
+
+        A forward that reaches no pod has the reason in its `problem`, and keeps trying. If the service is `required`,
+        that reason is raised instead.
+        """
         if service not in self._forwards:
             self._forwards[service] = self._start_forward(service)
         forward = self._forwards[service]

@@ -26,7 +26,8 @@ from segue_cli.kubernetes.kubectl import TIMEOUT_S, Kubectl, KubernetesError, fa
 _RETRY_S = 2.0  # The shortest interval between two listings of the pods.
 _WAIT_FOR_POD_S = 30.0  # How long a new connection waits while there is no pod.
 _BUFFER_BYTES = 64 << 10
-# A JSONPath template that prints the line `True` for a pod that is ready and not terminating.
+# A JSONPath template that prints a pod's deletion time, if it has one, and then its readiness. The line is therefore
+# exactly `True` only for a pod that is ready and not terminating.
 _POD_STATE = '{.metadata.deletionTimestamp}{.status.conditions[?(@.type=="Ready")].status}{"\\n"}'
 
 
@@ -104,6 +105,7 @@ class Forward:
             self.problem = str(error)
 
     async def _start(self, forward: _PodForward) -> None:
+        """Start kubectl, and wait until it listens and has become `_current`, or raise `KubernetesError`."""
         self._tasks.create_task(self._run_kubectl(forward))
         await forward.started.wait()
         if forward.error:

@@ -1,6 +1,7 @@
 """The `segue secrets` command, for operators who keep a cluster's secrets outside the cluster.
 
 It generates whatever is missing in a local folder (`folder`), and then uploads the Secrets (`cluster`) or prints them.
+An upload reports an outcome for each Secret, of which `renewed` and `replaced` mean that an existing value has changed.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def secrets(
     if production and renew:
         fail("with --production, cert-manager renews the certificates: leave out --renew")
 
-    is_new = not (folder / KEYS_FILE).exists()
+    is_new = not (folder / KEYS_FILE).exists()  # Every completed folder has this file.
     try:
         values = load_or_create(folder, production=production, renew=renew)
         if is_new:

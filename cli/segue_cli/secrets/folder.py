@@ -9,6 +9,8 @@ The folder contains:
     segue-*/              the other Secrets, with one file per key
 
 `segue.secrets.definitions` lists the Secrets that the chart needs. A `Secret` is a dict of file names and contents.
+For each CA, `AUTHORITIES` there has the certificates `for_pods` and `for_people`. Both map a Secret's name to a
+function that issues its certificate.
 """
 
 from __future__ import annotations
@@ -54,8 +56,8 @@ def load_or_create(folder: Path, *, production: bool = False, renew: bool = Fals
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
 
-        # In a folder that was completed before, a lost file must not be generated again. A new tenant secret would
-        # make all stored KV cache unreachable, and a new keys file would lock out every client.
+        # The API key's file shows that the folder has been used before. A lost file must then not be generated again: a
+        # new tenant secret would make all stored KV cache unreachable, and a new keys file would lock out every client.
         for name in ("tenant.secret", KEYS_FILE):
             if (folder / API_KEY_FILE).exists() and not (folder / name).exists():
                 raise ValueError(f"{name} is missing")
@@ -130,7 +132,10 @@ def _authority(folder: Path, name: str, may_create: bool) -> Authority:
 
 
 def _certificate(folder: Path, fresh: Issued, renew: bool) -> Secret:
-    """Return the files of the folder's certificate, after replacing it with `fresh` if it is due or unusable."""
+    """Return the files of the folder's certificate.
+
+    `fresh` is a newly issued one. It is written first if `renew` is set, or the folder's own is due or unusable.
+    """
     if renew or not _is_current(folder, fresh.ca):
         fresh.write(folder)
     return {name: (folder / name).read_bytes() for name in fresh.files}

@@ -2,6 +2,8 @@
 
 It has two views. The default one renders `segue_cli.overview` with `summary`. With `--tunnels`, `tunnels` renders the
 state of the router's tunnel pool.
+
+`options.connected` adds the options that choose a cluster, and supplies `cluster`. `stub` is the router's gRPC client.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ def top(
                 return
             overview = await reader.overview()
 
-        if overview.fleet_error:
+        if overview.fleet_error:  # The router could not be read. A missing catalog only leaves a part of the view out.
             fail(overview.fleet_error)
         if as_json:
             print_json(asdict(overview))

@@ -1,7 +1,9 @@
 """A bundle: the files of a model that the ingress needs, packed into one string of bytes and named by its digest.
 
 A worker packs its model's tokenizer, chat templates and configuration, the catalog keeps the bytes in the bucket, and
-the ingress unpacks them. The operator's overrides travel inside. The ingress treats a bundle as untrusted data.
+the ingress unpacks them. The ingress treats a bundle as untrusted data.
+
+Two of the files, `IMAGES` and `OVERRIDES`, are written by the worker, and never read from the model's folder.
 """
 
 from __future__ import annotations
@@ -24,9 +26,9 @@ TOKENIZER = "tokenizer.json"
 CHAT_TEMPLATE = "chat_template.jinja"
 TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"
 IMAGES = "segue_images.json"
-"""The model's `ImageRule` as a JSON object, or as a string the reason for having none. No folder supplies it."""
+"""How the model takes images: its `ImageRule` as a JSON object, or else a JSON string that says why it takes none."""
 OVERRIDES = "segue.json"
-"""The worker's settings that concern text, as a JSON object. It is never read from a model's folder."""
+"""The worker's settings that the ingress applies, such as `tool_call_parser` and `aliases`, as a JSON object."""
 
 ToolCallParser = Literal[
     "generic",
@@ -49,7 +51,7 @@ ToolCallParser = Literal[
     "kimi_k2",
     "minimax_m2",
 ]
-"""The names of the ingress's call formats, and `generic` for its own tool prompt."""
+"""The formats in which models write tool calls. With `generic`, the ingress's own prompt prescribes the format."""
 
 MAX_ALIASES = 32
 MAX_BUNDLE_BYTES = 64 << 20  # Gemma 3's tokenizer.json has 33 MB.
@@ -76,8 +78,9 @@ class Bundle:
     Attributes:
         data: A serialized `segue.v1.Bundle`.
         digest: The digest of `data`.
-        tokenizer: The files' `tokenizer_digest`. Token ids are valid only where this is equal.
-        aliases: The aliases in `data`. The catalog lists them, so that an ingress resolves them without loading it.
+        tokenizer: The files' `tokenizer_digest`. Two bundles give token ids the same meaning only if it is equal.
+        aliases: The model's further names in the API, which are also in `data`. The catalog lists them separately, so
+            that an ingress can resolve an alias without loading the bundle.
     """
 
     data: bytes = field(repr=False)
@@ -93,8 +96,9 @@ def digest_of(data: bytes | bytearray) -> str:
 
 def tokenizer_digest(files: Mapping[str, bytes]) -> str:
     """Return the digest of the files that give token ids their meaning: tokenizer.json, and any rule for images."""
-    rule = files.get(IMAGES, b"")
-    return digest_of(files.get(TOKENIZER, b"") + (rule if rule.startswith(b"{") else b""))
+    images = files.get(IMAGES, b"")
+    has_rule = images.startswith(b"{")  # A reason for taking no images is a JSON string, and affects no token id.
+    return digest_of(files.get(TOKENIZER, b"") + (images if has_rule else b""))
 
 
 def pieces_of(data: bytes) -> Iterator[bytes]:
@@ -114,8 +118,16 @@ def read_bundle(
 ) -> Bundle:
     """Pack the files of a Hugging Face model folder, and the worker's settings of the same names.
 
-    `chat_template` replaces all of the model's own templates, and `tokenizer` its tokenizer.json. `images` is the
-    engine's rule for images, or the reason why it has none.
+    Args:
+        folder: The model's folder.
+        chat_template: A file that replaces all of the model's own templates.
+        chat_template_date: The date that templates see, in place of today.
+        tool_call_parser: A `ToolCallParser`, in place of the one that the ingress would detect.
+        tokenizer: A file that replaces the model's tokenizer.json.
+        aliases: Further names of the model in the API.
+        default_chat_template_kwargs: Default variables of the chat template.
+        images: The rule that gives an image's tokens, or as `TextOnly` the reason why the model takes no images. With
+            None, the bundle has no `IMAGES` file.
 
     Raises:
         ModelFilesError: If there is no tokenizer.json, or a file is unreadable or too large.
@@ -131,6 +143,8 @@ def read_bundle(
         paths.pop(TOOL_TEMPLATE, None)
         paths[CHAT_TEMPLATE] = chat_template
     files = {name: _read(path, _MAX_FILE_BYTES[name]) for name, path in paths.items()}
+
+    # The generated files are sorted, so that equal settings give an equal digest.
     aliases = tuple(sorted(set(aliases)))
     settings = {
         "chat_template_date": chat_template_date,
@@ -144,6 +158,7 @@ def read_bundle(
     if images is not None:
         value = images.reason if isinstance(images, TextOnly) else asdict(images)
         files[IMAGES] = json.dumps(value, sort_keys=True).encode()
+
     bundle = replace(pack(files), aliases=aliases)
     _check_size(f"the tokenizer and configuration in {folder}", len(bundle.data), MAX_BUNDLE_BYTES)
     return bundle

@@ -21,9 +21,10 @@ T = TypeVar("T")
 RequestObserver = Callable[[str, float, bool], None]
 """Receives each attempt's operation name, its duration in seconds, and whether the store responded."""
 
+# These two rates give a large write and a batch of deletions their extra time.
 _WRITE_BYTES_PER_S = 16 << 20
-_REMOVAL_BATCH_KEYS = 1_000
 _REMOVAL_S_PER_KEY = 0.06
+_REMOVAL_BATCH_KEYS = 1_000
 _CONCURRENT_REMOVALS = 4
 
 
@@ -74,36 +75,45 @@ class AsyncS3Client:
 
     async def put(self, key: str, body: bytes) -> None:
         """Write an object, replacing any existing one."""
-        await self._run("put", lambda: self._client.put(key, body, overwrite=True), len(body) / _WRITE_BYTES_PER_S)
+        extra_s = len(body) / _WRITE_BYTES_PER_S
+        await self._run("put", lambda: self._client.put(key, body, overwrite=True), extra_s)
 
     async def put_if_absent(self, key: str, body: bytes) -> None:
         """Write an object unless the key exists."""
-        await self._run("put", lambda: self._client.put(key, body, overwrite=False), len(body) / _WRITE_BYTES_PER_S)
+        extra_s = len(body) / _WRITE_BYTES_PER_S
+        await self._run("put", lambda: self._client.put(key, body, overwrite=False), extra_s)
 
     async def remove(self, key: str) -> None:
         """Delete an object if it exists."""
         await self._run("remove", lambda: self._client.remove(key))
 
     async def remove_many(self, keys: Sequence[str]) -> None:
-        """Delete the objects that exist, 1,000 per request. After an error without `undeleted_keys`, any may remain."""
+        """Delete the objects that exist, 1,000 per request.
+
+        Raises:
+            StoreError: If only single objects failed, all batches have been tried, and the error's `undeleted_keys`
+                names those objects. If that set is empty, a whole request failed, and any object may remain.
+        """
         refusals: list[StoreError] = []
         for start in range(0, len(keys), _REMOVAL_BATCH_KEYS):
+            # The client removes the deleted keys from this list, so a retry sends only the others.
             remaining = list(keys[start : start + _REMOVAL_BATCH_KEYS])
             request = partial(self._client.remove_many, remaining)
             try:
                 async with self._removals:  # A batch can hold its thread for a minute, and others need threads too.
-                    await self._run("remove_many", request, len(remaining) * _REMOVAL_S_PER_KEY)
+                    await self._run("remove_many", request, extra_s=len(remaining) * _REMOVAL_S_PER_KEY)
             except StoreError as error:
                 if not error.undeleted_keys:
                     raise
                 refusals.append(error)
-        if refusals:
+        if refusals:  # Raise the first error, with the keys of all of them.
             refusals[0].undeleted_keys = frozenset(key for error in refusals for key in error.undeleted_keys)
             raise refusals[0]
 
     async def list(self, prefix: str, after: str | None = None) -> AsyncGenerator[tuple[ListedObject, ...]]:
         """Yield the objects under `prefix` in key order and in non-empty pages, starting after the key `after`."""
-        while page := await self._run("list", partial(self._client.list_objects, prefix, after), self._timeout_s):
+        extra_s = self._timeout_s
+        while page := await self._run("list", partial(self._client.list_objects, prefix, after), extra_s):
             yield page
             if len(page) < LIST_PAGE_SIZE:
                 return
@@ -111,20 +121,24 @@ class AsyncS3Client:
 
     async def folders(self, prefix: str) -> tuple[str, ...]:
         """Return the distinct key prefixes that continue `prefix` up to the next "/", inclusive."""
-        return await self._run("list", partial(self._client.list_folders, prefix), self._timeout_s)
+        return await self._run("list", partial(self._client.list_folders, prefix), extra_s=self._timeout_s)
 
     async def uploads(self, prefix: str) -> AsyncGenerator[tuple[Upload, ...]]:
         """Yield the unfinished multipart uploads under `prefix`, in non-empty pages.
 
         MinIO treats a prefix as an exact key, and without a prefix it also lists other buckets' uploads. This method
-        therefore lists everything and confirms each match by its key, which works on S3 as well.
+        therefore takes two steps, which work on S3 as well:
+
+        1. List all uploads, without a prefix.
+        2. For each key that starts with `prefix`, list the uploads of that exact key. Only those are in this bucket.
 
         SeaweedFS does not say when an upload began, so the time when this client first listed it stands in.
         """
         after: Upload | None = None
-        seen_ms: dict[str, int] = {}
+        seen_ms: dict[str, int] = {}  # It replaces `_uploads_seen_ms` at the end, which forgets the finished uploads.
         while True:
-            page, has_more = await self._run("uploads", partial(self._client.list_uploads, "", after), self._timeout_s)
+            list_all = partial(self._client.list_uploads, "", after)
+            page, has_more = await self._run("uploads", list_all, extra_s=self._timeout_s)
             for upload in page:
                 seen_ms[upload.upload_id] = self._uploads_seen_ms.get(upload.upload_id, int(time.time() * 1_000))
 
@@ -137,7 +151,8 @@ class AsyncS3Client:
             if matching:
                 yield matching
 
-            if not has_more or not page or page[-1] == after:
+            made_no_progress = not page or page[-1] == after
+            if not has_more or made_no_progress:
                 self._uploads_seen_ms = seen_ms
                 return
             after = page[-1]
@@ -152,7 +167,16 @@ class AsyncS3Client:
         self._client.close()
 
     async def _run(self, operation: str, request: Callable[[], T], extra_s: float = 0.0) -> T:
-        """Make a request with retries. `extra_s` is added to the timeout, for work that takes the store long."""
+        """Make a request, and retry it while its error `is_outage`: the store is down or overloaded.
+
+        The retries end after `MAX_ATTEMPTS`. If the store sends no response at all, they also end once 1.5 times the
+        timeout has passed. With a timeout of 3 s, a hung store gets attempts of 0.75, 0.75 and 3 s.
+
+        Args:
+            operation: The name for `observe`.
+            request: The blocking call.
+            extra_s: Time that is added to each attempt and to the total, for work that takes the store long.
+        """
         started = time.monotonic()
         failures = 0
         while True:

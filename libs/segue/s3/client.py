@@ -1,6 +1,8 @@
 """A blocking S3 client for one bucket, with socket timeouts and typed errors.
 
 The client never retries, because only the caller knows how much time is left and whether a retry is worthwhile.
+Callers that do retry share `MAX_ATTEMPTS` and `RETRY_BACKOFF`. `_translate` turns every exception of the `minio`
+package and of urllib3 into a `StoreError`, whose `is_outage` tells whether a retry can help.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ LIST_PAGE_SIZE = 1_000
 """The number of entries that S3 returns per listing request."""
 
 MAX_ATTEMPTS = 6
-"""How often callers try a request. If 5 % of attempts fail, one call in 64 million does."""
+"""How often callers try a request. If 5 % of attempts fail, then all six fail for one request in 64 million."""
 
 RETRY_BACKOFF = Backoff(initial_s=0.04, max_s=0.4)
 """The delays add up to at most a second, after which a caller learns that the store is down."""
@@ -95,7 +97,10 @@ class Download:
         self._endpoint = endpoint
 
     def object_size(self, *, ranged: bool) -> int | None:
-        """Return the whole object's size, or None if the store did not report it or ignored the requested range."""
+        """Return the whole object's size, or None if the store did not report it or ignored the requested range.
+
+        If the request was `ranged`, the size is the last number in a header such as `Content-Range: bytes 0-99/4096`.
+        """
         text = self._response.headers.get("content-range" if ranged else "content-length", "").rpartition("/")[2]
         return int(text) if text.isdigit() else None
 
@@ -105,7 +110,9 @@ class Download:
             return self._response.read(decode_content=False)
 
     def read_into(self, buffer: memoryview) -> int:
-        """Receive the next bytes straight into `buffer`, and return their number, which is 0 at the end or a cut.
+        """Receive the next bytes straight into `buffer`, and return their number.
+
+        The number is 0 at the end of the body, and also if the store has closed the connection early.
 
         Raises:
             StoreError: If the connection fails.
@@ -114,7 +121,7 @@ class Download:
         body: http.client.HTTPResponse = self._response._fp  # type: ignore[attr-defined]
         with _typed_errors(self._endpoint):
             count = body.readinto(buffer)
-        if body.length == 0:
+        if body.length == 0:  # No bytes are left.
             self._response.release_conn()
         return count
 
@@ -150,7 +157,11 @@ class S3Client:
 
     @contextmanager
     def deadline(self, expires_at: float) -> Iterator[None]:
-        """Limit this thread's socket timeouts to a `time.monotonic` deadline. Writes may use all the time left."""
+        """Limit this thread's socket timeouts to a `time.monotonic` deadline, for the duration of the block.
+
+        Sending, and waiting for the response to a PUT or POST, may last until the deadline. Other waits also end after
+        the client's own `timeout_s`.
+        """
         self._http.thread_state.deadline = expires_at
         try:
             yield
@@ -159,7 +170,10 @@ class S3Client:
 
     @contextmanager
     def timeout(self, timeout_s: float) -> Iterator[None]:
-        """Replace this thread's socket timeout. Only writes can get more than the client's own `timeout_s`."""
+        """Replace this thread's socket timeout, for the duration of the block.
+
+        A value above the client's own `timeout_s` applies only to sending, and to the response to a PUT or POST.
+        """
         self._http.thread_state.timeout_s = timeout_s
         try:
             yield
@@ -203,12 +217,19 @@ class S3Client:
         self._request(lambda: self._minio.remove_object(self._bucket, key))
 
     def remove_many(self, keys: list[str]) -> None:
-        """Delete up to 1,000 objects. If that fails for some, only their keys stay in `keys`, for another attempt."""
+        """Delete up to 1,000 objects.
+
+        Raises:
+            StoreError: If any deletion fails. If the store names the failed objects, this method first removes all
+                other keys from the list `keys`, so that the caller can repeat the call with the same list.
+        """
         with _typed_errors(self._endpoint):
             results = self._minio.remove_objects(self._bucket, [DeleteObject(key) for key in keys])
             errors = [error for error in results if error.code not in _NOT_FOUND_CODES]
         if not errors:
             return
+
+        # Report a denial if there is one, because a retry cannot help then. Status 500 marks other errors as an outage.
         first = next((error for error in errors if error.code in _DENIED_CODES), errors[0])
         reason = f"{first.code} for the deletion of {first.name}, and {len(errors) - 1} more errors"
         failure: StoreError = StoreResponseError(self._endpoint, reason, first.code, status=500)
@@ -277,7 +298,7 @@ class S3Client:
         self._http.clear()
 
     def _write(self, send: Callable[[dict[str, str]], object], overwrite: bool) -> bool:
-        """Call `send` with the headers of a write's condition, and return whether that held."""
+        """Call `send` with the headers that forbid overwriting, or with none. Return whether the object was written."""
         condition = {} if overwrite else {"If-None-Match": "*"}
         return self._request(lambda: send(condition), _CONDITION_FAILED_CODE) is not None
 
@@ -320,6 +341,7 @@ def _translate(error: Exception, endpoint: str) -> StoreError:
     if isinstance(error, urllib3.exceptions.SSLError):
         remedy = "check that s3_endpoint matches the store's certificate, and that s3_ca_file is its CA's PEM file"
         failure = StoreUnavailableError(endpoint, reason, remedy=remedy)
+        # A connection that ended abruptly points to an outage. Any other TLS error points to a wrong setting.
         failure.is_outage = any(isinstance(cause, ssl.SSLEOFError) for cause in error.args)
         return failure
     # urllib3 derives NewConnectionError from its timeout error, so it must be tested first.

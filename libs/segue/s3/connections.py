@@ -1,4 +1,11 @@
-"""The HTTP connections of an `S3Client`, with per-call deadlines and a way to interrupt them. minio has neither."""
+"""The HTTP connections of an `S3Client`, with per-call deadlines and a way to interrupt them. minio has neither.
+
+minio passes no timeout from its caller to urllib3, so `S3Client` leaves a deadline or a timeout in thread-local state.
+Two limits follow from it:
+
+- Sending, and waiting for the response to a PUT or POST, may take all of `remaining_s()`.
+- Connecting, and waiting for the next bytes of any other response, also end after the pool's own `timeout_s`.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +44,7 @@ class DeadlineConnections(urllib3.PoolManager):
     def urlopen(  # type: ignore[override]  # PoolManager's own signature also differs from its base class's.
         self, method: str, url: str, redirect: bool = True, **options: Any
     ) -> urllib3.BaseHTTPResponse:
+        """Send a request with the calling thread's timeouts, and once more if its connection turns out to be closed."""
         try:
             return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
         except urllib3.exceptions.ProtocolError as error:
@@ -46,8 +54,9 @@ class DeadlineConnections(urllib3.PoolManager):
             if isinstance(cause, TimeoutError):  # This is how urllib3 reports a stalled send.
                 raise cause from None
             # A store may close a kept-alive connection at any moment (RFC 9112, section 9.3.1), and MinIO often does
-            # so after a refusal. Repeating a request can at worst leave an unfinished upload, which the
-            # catalog removes, or fail to complete one twice. So send it once more on a new connection.
+            # so after a refusal. So drop the idle connections, and send the request once more on a new one.
+            # A duplicate does little harm. At worst, it starts a second multipart upload, which the catalog removes
+            # later, or it fails because the first request has already completed the upload.
             self.clear()
             return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
 
@@ -69,6 +78,7 @@ class DeadlineConnections(urllib3.PoolManager):
             self._sockets.add(sock)
 
     def _new_pool(self, scheme: str, *args: Any, **options: Any) -> urllib3.HTTPConnectionPool:
+        """Override urllib3's factory, so that each host's pool creates the connection classes below."""
         pool: Any = super()._new_pool(scheme, *args, **options)
         pool.ConnectionCls = partial(_SecureConnection if scheme == "https" else _Connection, weakref.proxy(self))
         return pool  # type: ignore[no-any-return]
@@ -81,6 +91,8 @@ class DeadlineConnections(urllib3.PoolManager):
 
 
 class _Connection(HTTPConnection):
+    """A connection that its `owner` can abort, and that sends within the calling thread's deadline."""
+
     def __init__(self, owner: DeadlineConnections, **options: Any) -> None:
         super().__init__(**options)
         self._owner = owner

@@ -2,6 +2,9 @@
 
 botocore finds, caches and renews the credentials. Its calls can block on the network and take no deadline, so they run
 on a separate thread, one at a time.
+
+A request starts such a lookup if none is running and the last one began at least `_LOOKUP_INTERVAL_S` ago. It does not
+wait for the result, unless the latest credentials are missing or older than `_MAX_AGE_S`.
 """
 
 from __future__ import annotations
@@ -35,11 +38,11 @@ class AwsCredentialChain(Provider):
     def __init__(self, region: str, max_wait_s: Callable[[], float]) -> None:
         self._region = region
         self._max_wait_s = max_wait_s
-        self._source: Any = None
+        self._source: Any = None  # botocore's self-renewing credentials, once a lookup has found them.
         self._lock = threading.Lock()
-        self._lookup: Future[Credentials] | None = None
+        self._lookup: Future[Credentials] | None = None  # The running lookup, or else the last one.
         self._lookup_started_at = -math.inf
-        self._latest: Credentials | None = None
+        self._latest: Credentials | None = None  # The result of the last successful lookup.
         self._latest_at = -math.inf
 
     def retrieve(self) -> Credentials:
@@ -93,7 +96,8 @@ def _find_source(region: str) -> Any:
     session.set_default_client_config(
         Config(connect_timeout=_STS_TIMEOUT_S, read_timeout=_STS_TIMEOUT_S, retries={"total_max_attempts": 2})
     )
-    # botocore would ask `http_proxy` for the instance's credentials, and has no public way to prevent that.
+    # botocore would send its request for the EC2 instance's credentials through `http_proxy`. It has no public way to
+    # prevent that, so replace its HTTP session with one that uses no proxy.
     instance = session.get_component("credential_provider").get_provider("iam-role")
     instance._role_fetcher._session = URLLib3Session(timeout=session.get_config_variable("metadata_service_timeout"))
     return session.get_credentials()

@@ -24,7 +24,10 @@ class StoreError(RuntimeError):
 
 
 class StoreUnavailableError(StoreError):
-    """The request may succeed if it is retried. The class itself is raised for connection failures."""
+    """The store could not serve the request. This class is for connection failures, and its subclasses for the rest.
+
+    It counts as an outage, unless an instance sets `is_outage` to False because a retry would not help.
+    """
 
     is_outage = True
 
@@ -37,7 +40,10 @@ class StoreTimeoutError(StoreUnavailableError):
 
 
 class StoreResponseError(StoreUnavailableError):
-    """The store sent an error or a malformed response. `code` is the S3 error code, or empty if there was none."""
+    """The store sent an error or a malformed response. It is an outage only if the status or code asks for a retry.
+
+    `code` is the S3 error code, or empty if there was none. `status` is the HTTP status, or 0 if it is unknown.
+    """
 
     def __init__(self, endpoint: str, reason: str, code: str = "", status: int = 0) -> None:
         super().__init__(endpoint, reason)

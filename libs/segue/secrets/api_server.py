@@ -1,4 +1,4 @@
-"""Read and create Secrets through the Kubernetes API, as the pod's ServiceAccount."""
+"""Read and create Secrets through the Kubernetes API, as the ServiceAccount of the chart's Job."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ log = get_logger(__name__)
 
 _REQUEST_TIMEOUT_S = 10.0
 _BACKOFF = Backoff(initial_s=0.1, max_s=5.0)
-# `kubectl apply` may start the pod before its RoleBinding takes effect.
+# These statuses are retried, because `kubectl apply` may start the pod before its RoleBinding takes effect.
 _DENIED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 
 class ApiServer:
-    """A `SecretStore` for the pod's namespace.
+    """A `reconcile.SecretStore` for the pod's namespace. A `Secret` is a dict of keys and their decoded values.
 
     Errors give the HTTP status but not the response's body, in which an admission webhook may quote the Secret.
 
@@ -49,12 +49,14 @@ class ApiServer:
         self._deadline = time.monotonic() + timeout_s
 
     def get(self, name: str) -> Secret | None:
+        """Return the Secret, or None if it does not exist."""
         body = self._request("GET", f"{self._path}/{name}", name, none_on=HTTPStatus.NOT_FOUND)
         if body is None:
             return None
         return {key: base64.b64decode(value or "") for key, value in json.loads(body).get("data", {}).items()}
 
     def create(self, name: str, secret: Secret) -> Secret:
+        """Store the Secret unless one of that name exists, and return the stored one."""
         manifest = secret_manifest(name, secret, self._namespace)
         if self._request("POST", self._path, name, none_on=HTTPStatus.CONFLICT, manifest=manifest) is not None:
             log.info("created Secret", name=name)

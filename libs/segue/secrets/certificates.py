@@ -60,14 +60,14 @@ class Authority:
 
     @classmethod
     def create(cls, name: str = "Segue CA", lifetime: timedelta = AUTHORITY_LIFETIME) -> Authority:
-        """Create a self-signed authority. A random suffix tells it from its replacement in a CA bundle."""
+        """Create a self-signed authority. Its name gets a random suffix, to differ from any other CA's."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = _subject(f"{name} {secrets.token_hex(4)}")
         certificate = _builder(subject, key, lifetime, is_ca=True).issuer_name(subject).sign(key, hashes.SHA256())
         return cls(certificate.public_bytes(serialization.Encoding.PEM), _encode_key(key))
 
     def issue_role(self, role: Role, lifetime: timedelta = CERTIFICATE_LIFETIME) -> Issued:
-        """Issue the certificate of a service or a person."""
+        """Issue the certificate of a service or a person. A role that serves gRPC also gets its DNS name."""
         return self.issue(role.value, [role.server_name] if role in SERVER_ROLES else [], lifetime)
 
     def issue(self, common_name: str, hosts: Sequence[str] = (), lifetime: timedelta = CERTIFICATE_LIFETIME) -> Issued:

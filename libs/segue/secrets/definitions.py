@@ -17,7 +17,10 @@ Secret = dict[str, bytes]
 """The data of a Kubernetes Secret, by key."""
 
 Manifest = dict[str, Any]
+"""A Kubernetes object as JSON."""
+
 Issuer = Callable[[Authority], Issued]
+"""Issues one particular certificate with a given CA."""
 
 
 class SecretsError(Exception):
@@ -38,9 +41,12 @@ class AuthoritySpec:
 
 
 def _roles(*roles: Role) -> dict[str, Issuer]:
+    """Return the issuer of each role's certificate, by the name of its Secret, such as segue-router-tls."""
     return {f"segue-{role.value}-tls": partial(Authority.issue_role, role=role) for role in roles}
 
 
+# The names of Secrets. A name that ends in _FILE is the key under which that Secret holds its value.
+# TENANT is the source of the tenants' salts. KEYS has the digests of all API keys, and API_KEY the first key itself.
 TENANT = "segue-tenant"
 TENANT_FILE = "tenant-secret"
 KEYS = "segue-keys"
@@ -49,9 +55,8 @@ API_KEY = "segue-api-key"
 API_KEY_FILE = "api-key"
 ETCD_CLIENT = "segue-etcd-client-tls"
 
-# The bundled MinIO accepts writes from anyone who knows an access key, so these are secret too (SECURITY.md).
-# MinIO documents limits of 20 and 40 characters.
-# Each value is a number of random bytes.
+# The number of random bytes in the keys of each user of the chart's MinIO. In hex, they reach MinIO's limits of 20 and
+# 40 characters. Access keys are random too, because MinIO accepts writes from anyone who knows one (SECURITY.md).
 S3_USERS = {f"segue-{user}-s3": {"access-key": 10, "secret-key": 20} for user in ("root", "catalog", "worker")}
 RANDOM_SECRETS = {TENANT: {TENANT_FILE: SECRET_BYTES}, **S3_USERS}
 """The number of random bytes under each key of these Secrets. They are stored in hex."""
@@ -89,7 +94,7 @@ SECRET_NAMES = (
     *POD_SECRETS,
     *(name for spec in AUTHORITIES.values() for name in spec.for_people),
 )
-"""Every Secret that the Job reads or creates. Each comes after the Secret that it is derived from."""
+"""Every Secret that the Job reads or creates. A CA comes before its certificates, and API_KEY before KEYS."""
 
 
 def secret_manifest(name: str, secret: Secret, namespace: str) -> Manifest:

@@ -1,8 +1,15 @@
-"""Create a namespace's missing Secrets, without replacing any.
+"""Create a namespace's missing Secrets, without replacing any. The chart's Job runs this.
 
-Certificates are derived from a CA, and the keys file from the first API key. Each such source is stored first, and only
-the stored value is used. Interrupted and concurrent runs therefore all complete the same set. A derived Secret without
-its source was made by other means, so that source is never generated.
+Some Secrets are derived from another one, their source: a certificate from its CA, and the keys file (`KEYS`) from the
+first API key (`API_KEY`). Two rules keep them consistent:
+
+1. A source is stored first, and its Secrets are derived from the value that the store returns. If an earlier or a
+   concurrent run has stored another value, that one is used, so all runs complete the same set.
+2. If a derived Secret exists without its source, it was made by other means, such as `segue secrets`. The source is
+   then not generated, because it would not match.
+
+`definitions` lists the Secrets. `AUTHORITIES` has each CA's certificates `for_pods` and for people, `POD_SECRETS` the
+keys that pods need in each Secret, and `RANDOM_SECRETS` the sizes of the values that are only random bytes.
 """
 
 from __future__ import annotations
@@ -47,7 +54,8 @@ def create_missing(store: SecretStore) -> None:
         SecretsError: If a Secret that pods need is incomplete or cannot be created. If the reason is that its CA is
             kept elsewhere, nothing is written, so `segue secrets` can still upload its folder.
     """
-    # Sources are read last. Otherwise a concurrent run's certificates could be seen without their CA.
+    # `SECRET_NAMES` lists the sources first, so the reverse order reads them last. Otherwise, a concurrent run could
+    # store a CA and its certificates between two reads, and the certificates would seem to have no CA.
     existing = {name: secret for name in reversed(SECRET_NAMES) if (secret := store.get(name)) is not None}
     _check_existing(existing)
     for name, authority_spec in AUTHORITIES.items():
@@ -61,6 +69,7 @@ def create_missing(store: SecretStore) -> None:
 
 
 def _check_existing(existing: Mapping[str, Secret]) -> None:
+    """Raise `SecretsError` if a pod's Secret lacks a key, or a pod's missing certificate needs an external CA."""
     for name, secret in existing.items():
         missing = sorted(key for key in POD_SECRETS.get(name, ()) if not secret.get(key))
         if missing:
@@ -77,7 +86,7 @@ def _check_existing(existing: Mapping[str, Secret]) -> None:
 
 
 def _is_external(ca_name: str, spec: AuthoritySpec, existing: Mapping[str, Secret]) -> bool:
-    """Return whether an existing certificate comes with a CA other than the stored one."""
+    """Return whether a CA is kept elsewhere: one of its certificates exists, but Secret `ca_name` is not its CA."""
     stored = existing.get(ca_name, {}).get("tls.crt")
     return any(not stored or existing[name].get("ca.crt") != stored for name in spec.certificates if name in existing)
 

@@ -2,7 +2,9 @@
 
 A call is refused unless `ALLOWED_ROLES` lists it, so a new RPC needs a new line there. Apart from the health check, a
 service's role is listed only for calls that the service makes. `viewer` is listed only for calls that change nothing
-and return no tokens, salts or stored responses.
+and return no tokens, salts or stored responses. `HIDDEN_FROM_VIEWERS` removes further fields from those responses.
+
+Four of the roles are the services. `operator` and `viewer` are for people and their tools, such as the CLI.
 """
 
 from __future__ import annotations

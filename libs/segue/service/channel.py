@@ -1,4 +1,8 @@
-"""Open gRPC client channels with the cluster's TLS, keepalive and tracing options and its protocol version."""
+"""Open gRPC client channels with the cluster's TLS, keepalive and tracing options and its protocol version.
+
+Two wrappers can stand in for a channel. With TLS, a `ReloadingChannel` reconnects with a renewed certificate. For the
+catalog, a `FailoverChannel` probes its server's health, and moves to another replica if the probes fail.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ from segue.service.failover import SHUFFLE_ADDRESSES, FailoverChannel
 from segue.service.transport import Transport
 
 _CATALOG_PROBE_TIMEOUT_S = 2.0
-# While etcd is down, no catalog works. 200 workers then open about 27 connections per second in all.
+# The delays between attempts to find a working catalog. While etcd is down, there is none, and every client keeps
+# searching. With this limit, 200 workers open about 27 connections per second in all.
 _CATALOG_SEARCH_BACKOFF = Backoff(initial_s=0.5, max_s=10.0)
 
 
@@ -37,10 +42,11 @@ def open_channel(
     options = transport.client_options()
     interceptors = telemetry.client_interceptors()
     options.append(("grpc.primary_user_agent", version.user_agent()))
-    if server is Role.CATALOG:
+    if server is Role.CATALOG:  # One DNS name may stand for several replicas, and a failover must reach another.
         options.append(SHUFFLE_ADDRESSES)
-    # After a failed call, even a closed channel redials every second until Python has collected that call, which its
-    # traceback's reference cycles can delay by hours. This timeout ends that, and also the dialing of departed peers.
+    # A failed call keeps its channel redialing every second, even after `close`, until Python collects the call object.
+    # Reference cycles in its traceback can delay that by hours. The idle timeout stops the redialing. It also stops an
+    # unused channel from dialing a server that has left.
     options.append(("grpc.client_idle_timeout_ms", 1_000 if one_call else 60_000))
     if transport.tls is None:
         return grpc.aio.insecure_channel(target, options=options, interceptors=interceptors)

@@ -2,6 +2,8 @@
 
 A handler raises a `ServiceError`. The server sends it as the call's status, plus a standard google.rpc.Status with
 ErrorInfo and RetryInfo in the trailing metadata. The client decodes it with `read_error`.
+
+A `StartError` never crosses gRPC. It ends the start of the process that raises it.
 """
 
 from __future__ import annotations
@@ -118,12 +120,17 @@ def read_error(error: grpc.aio.AioRpcError) -> ErrorDetails:
     retry_after_s: float | None = None
     try:
         for packed in status_pb2.Status.FromString(raw).details:
-            packed.Unpack(info)
+            packed.Unpack(info)  # `Unpack` fills its argument only if the types match, and returns whether they did.
             if packed.Unpack(retry):
                 retry_after_s = retry.retry_delay.ToMilliseconds() / 1_000
     except Exception:
         return fallback
     values = {key: value for key, value in info.metadata.items() if key != "remedy"}
     return ErrorDetails(
-        fallback.code, fallback.message, info.reason, info.metadata.get("remedy", ""), values, retry_after_s
+        code=fallback.code,
+        message=fallback.message,
+        reason=info.reason,
+        remedy=info.metadata.get("remedy", ""),
+        values=values,
+        retry_after_s=retry_after_s,
     )

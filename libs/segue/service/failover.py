@@ -1,13 +1,13 @@
 """A client channel that leaves a server which cannot work, for one that can.
 
-gRPC keeps a connection for as long as its server answers pings. An etcd member that is cut off from its peers does
-that, and so does a catalog that has lost etcd. This channel therefore probes its server every two seconds:
+gRPC keeps a connection for as long as its server answers pings. An etcd member that is cut off from its peers still
+answers them, and so does a catalog that has lost etcd. This channel therefore probes its server every two seconds:
 
 1. After two failed probes in a row, it opens a second connection, to the next address, and probes that.
-2. If that probe succeeds, new calls use the new connection. Watches end with UNAVAILABLE, so that their callers open
-   them again. Other running calls finish where they are.
+2. If that probe succeeds, new calls use the new connection. Watches (streaming RPCs named `Watch*`) end with
+   UNAVAILABLE, so that their callers open them again. Other running calls finish where they are.
 3. Otherwise it keeps the old connection and tries again, with backoff. So if no server works, calls go where they
-   would have gone anyway, and those that need nothing of the broken part still succeed.
+   would have gone anyway, and a call that does not need the server's broken dependency still succeeds.
 
 One address may stand for several servers, as a DNS name or a load balancer does. Each attempt then meets one by chance.
 
@@ -44,6 +44,9 @@ log = get_logger(__name__)
 class FailoverChannel(SwitchingChannel):
     """A channel to any one of several equivalent servers. Create it inside the event loop, and close it when done.
 
+    The base class holds the connection in use (`_current`), calls `_start_call` for each RPC, and sends new calls to
+    another connection after `_switch_to`. Probes use `silence_timeout`, so a stall of this process does not fail them.
+
     Args:
         addresses: gRPC targets, separated by commas. The first one to use is chosen at random.
         connect: Opens a channel to one target, with a TCP connection of its own.
@@ -73,7 +76,7 @@ class FailoverChannel(SwitchingChannel):
         self._probe_timeout_s = probe_timeout_s
         self._backoff = backoff
         self._failing_since: float | None = None
-        self._watches: set[_Watch] = set()
+        self._watches: set[_Watch] = set()  # The running watches.
         self.address = next(self._targets)
         super().__init__(connect(self.address))
         self._monitor = spawn(self._keep_working_server(), name=f"probe {addresses}")
@@ -98,7 +101,8 @@ class FailoverChannel(SwitchingChannel):
 
     def _start_call(self, method: str, bind: Callable[[grpc.aio.Channel], Any], *args: Any, **options: Any) -> Any:
         call = super()._start_call(method, bind, *args, **options)
-        if not method.rpartition("/")[2].startswith("Watch"):
+        is_watch = method.rpartition("/")[2].startswith("Watch")
+        if not is_watch:
             return call
         watch = _Watch(call)
         self._watches.add(watch)
@@ -111,6 +115,7 @@ class FailoverChannel(SwitchingChannel):
             if await self._works(self._current.channel):
                 continue
             self._failing_since = time.monotonic()
+            # Each round probes the current server again first, so a single failed probe never causes a move.
             for failures in itertools.count(1):
                 await asyncio.sleep(self._backoff.delay_s(failures, random.random()))  # noqa: S311 - jitter
                 if await self._works(self._current.channel) or await self._try_next_address():
@@ -179,7 +184,8 @@ class _Watch:
             yield
         except asyncio.CancelledError:
             task = asyncio.current_task()
-            if not self._interrupted or (task is not None and task.cancelling()):
+            caller_is_cancelled = task is not None and task.cancelling()
+            if not self._interrupted or caller_is_cancelled:
                 raise
             metadata = grpc.aio.Metadata()
             reason = "the client has moved to another server"

@@ -87,7 +87,7 @@ class GrpcServer:
         self.access = AccessInterceptor()
         # Tracing is outermost, so that spans record the status that the error interceptor produces.
         interceptors = [*telemetry.server_interceptors(), ErrorInterceptor()]
-        if transport.cert_file:
+        if transport.cert_file:  # Only with TLS does a client have a certificate, and thus a role to authorize.
             interceptors.append(self.access)
         interceptors.append(VersionInterceptor())
         self._server = grpc.aio.server(interceptors=interceptors, options=transport.server_options())
@@ -134,7 +134,7 @@ class GrpcServer:
             cause = str(error)
         else:
             cause = "the address cannot be bound"
-        if self.port == 0:
+        if self.port == 0:  # gRPC reports a failed bind either with an exception or by returning 0.
             raise BindError(
                 f"cannot listen on {self._listen} ({cause})",
                 remedy="another process may hold the port: stop it, or choose another with the setting `listen`",

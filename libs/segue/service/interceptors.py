@@ -24,7 +24,8 @@ from segue.service.logs import get_logger
 
 log = get_logger(__name__)
 
-# grpc.aio gives no types for a handler's request or response; they pass through untouched.
+# gRPC calls a servicer's method a behavior, and the next interceptor a continuation. grpc.aio gives no types for a
+# behavior's arguments, the request and the context.
 Behavior = Callable[[Any, Any], Any]
 _Continuation = Callable[[grpc.HandlerCallDetails], Awaitable[Any]]
 
@@ -81,14 +82,16 @@ def _with_error_handling(behavior: Behavior, method: str) -> Behavior:
 
 
 async def _abort(error: Exception, context: Any, method: str) -> NoReturn:
-    if isinstance(error, grpc.aio.AbortError):
+    """End a call with the status for its handler's exception. Each `context.abort` raises, and so never returns."""
+    if isinstance(error, grpc.aio.AbortError):  # The handler has already set a status.
         raise error
     # The client disconnected or the server is stopping, so no response can be sent.
     if isinstance(error, grpc.aio.InternalError) or context.cancelled():
         log.debug("call ended before the response was sent", method=method, error=error)
         raise asyncio.CancelledError from error
-    # `context.cancelled()` lags behind the task's cancellation, so check the task too. On Python 3.11 a failed
-    # TaskGroup can also leave `cancelling()` above zero, so this only lowers the log level.
+    # `context.cancelled()` lags behind the task's cancellation, so the call may be over all the same. The task's own
+    # count is no proof of that, because on Python 3.11 a failed TaskGroup can leave it above zero. The count therefore
+    # only lowers the log level, and a status is still sent.
     task = asyncio.current_task()
     cancelling = task is not None and task.cancelling() > 0
     try:

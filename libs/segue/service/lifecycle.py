@@ -18,7 +18,9 @@ background work (see `segue.supervision`) starts the shutdown:
 4. Background tasks are cancelled.
 5. Resources are closed in reverse order, and traces are flushed.
 
-A watchdog thread kills the process if a step hangs, or when the grace period ends if the service `exits_within_grace`.
+A watchdog thread ends the process if these steps take 30 s longer than the delay and the grace period allow. If the
+service sets `exits_within_grace` and has not crashed, the watchdog ends it just before the grace period is over.
+
 The exit status is 0 after a graceful shutdown, 1 after a failed start or a crash, and 2 for invalid settings. A second
 signal exits immediately with 128 plus the signal number.
 """
@@ -84,7 +86,7 @@ class Service:
         self.metrics = Metrics(settings.service)
         self.exits_within_grace = False
         self._grpc = GrpcServer(settings.listen, self.transport)
-        self._started = False
+        self._started = False  # Whether the gRPC server was started. A service without servicers never starts it.
         self._tasks = tasks
         self._background: set[asyncio.Task[None]] = set()
         self._drains: list[Drain] = []
@@ -202,7 +204,7 @@ class Service:
             if not self._stopping.is_set():
                 if self._grpc.has_services and not self._started:
                     await self.start()
-                await self.set_ready(self._unready_reason)
+                await self.set_ready(self._unready_reason)  # The service is ready, unless `build` has set a reason.
                 listen = {"listen": self.target} if self._started else {}
                 metrics = f"{self.settings.metrics_listen.rpartition(':')[0]}:{self.metrics.port}"
                 log.info("serving", **listen, metrics=metrics)
@@ -221,8 +223,9 @@ class Service:
         """Check the TLS files before a slow `build`, and export their metrics."""
         tls = self.transport.tls
         if tls is not None:
+            # The TLS counters are one instance without labels. Reading them through `counters` also checks the files.
             self.metrics.export_each("tls", TlsCounters, lambda: [((), tls.counters())])
-            self.metrics.export_each("rpc", AccessCounters, self._grpc.access.counters.items, ("method", "role"))
+            self.metrics.export_each("rpc", AccessCounters, self._grpc.access.counters.items, labels=("method", "role"))
         elif self.settings.needs_tls():
             log.warning("listening beyond loopback without TLS, because `insecure` is set", listen=self.settings.listen)
 
@@ -249,7 +252,8 @@ class Service:
             grace = min(grace, _CRASH_GRACE_S)
             delay = 0.0
         if self.exits_within_grace and self._failure is None:
-            _exit_after(delay + grace - min(_EXIT_MARGIN_S, grace / 50), EXIT_OK)
+            margin_s = min(_EXIT_MARGIN_S, grace / 50)  # A short grace period loses at most 2 % to the margin.
+            _exit_after(delay + grace - margin_s, EXIT_OK)
         else:
             _exit_after(delay + grace + _WATCHDOG_SLACK_S, EXIT_FAILED)
 
@@ -368,7 +372,7 @@ def _summarize(failure: BaseException) -> str:
 
 
 def _raise_open_file_limit() -> None:
-    """Each connection takes a file descriptor, and the usual soft limit of 1,024 is less than one GPU's batch needs."""
+    """Raise the soft limit to the hard one. The usual 1,024 files allow too few connections to fill a GPU's batch."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):  # macOS reports a hard limit that it does not grant.
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -376,9 +380,10 @@ def _raise_open_file_limit() -> None:
 
 @contextmanager
 def _rare_collections() -> Iterator[None]:
-    """Collect garbage rarely. Importing torch and transformers would spend a second on scanning objects that stay.
+    """Collect garbage rarely during the block, which saves a second while torch and transformers are imported.
 
-    Each failed call to a dependency leaves about 13 kB in reference cycles. The threshold limits them to about 40 MB.
+    Collection is not turned off, because a start may wait long for a dependency, and each failed call leaves about
+    13 kB in reference cycles. The threshold limits that garbage to about 40 MB.
     """
     thresholds = gc.get_threshold()
     gc.set_threshold(100_000)

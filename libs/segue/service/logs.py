@@ -45,10 +45,10 @@ class Logger:
         self._inner = inner
 
     def debug(self, event: str, **fields: object) -> None:
-        self._log(logging.DEBUG, event, None, fields)
+        self._log(logging.DEBUG, event, error=None, fields=fields)
 
     def info(self, event: str, **fields: object) -> None:
-        self._log(logging.INFO, event, None, fields)
+        self._log(logging.INFO, event, error=None, fields=fields)
 
     def warning(self, event: str, *, exc_info: BaseException | None = None, **fields: object) -> None:
         self._log(logging.WARNING, event, exc_info, fields)
@@ -106,7 +106,8 @@ class _BackgroundHandler(logging.Handler):
     def __init__(self, descriptor: int) -> None:
         super().__init__()
         self._descriptor = descriptor
-        self._queue: queue.SimpleQueue[str | threading.Event] = queue.SimpleQueue()  # An event is a flush.
+        # An item is a line, or an event from `flush`, which is set once all lines before it are written.
+        self._queue: queue.SimpleQueue[str | threading.Event] = queue.SimpleQueue()
         self._dropped = 0
         threading.Thread(target=self._write_forever, name="log writer", daemon=True).start()
 

@@ -39,7 +39,7 @@ def memory_below_limit(root: Path = _ROOT) -> int | None:
     for folder in _control_groups("memory", root):
         limit = "".join(_read(folder / "memory.max") or _read(folder / "memory.limit_in_bytes"))
         if limit.isdecimal() and int(limit) < physical_memory():
-            words = _read(folder / "memory.stat")
+            words = _read(folder / "memory.stat")  # Names and values alternate: "anon", "4096", "file", "0", ...
             stat = dict(zip(words[::2], map(int, words[1::2]), strict=True))
             is_version_2 = "anon" in stat
             names = ("anon", "shmem") if is_version_2 else ("total_rss", "total_shmem")
@@ -49,7 +49,10 @@ def memory_below_limit(root: Path = _ROOT) -> int | None:
 
 
 def _control_groups(controller: str, root: Path) -> Iterator[Path]:
-    """Yield the process's control group and its ancestors. A container may see only the last of them."""
+    """Yield the folders of the process's control group and of its ancestors, any of which may set a limit.
+
+    In a container, only the topmost folder may exist. Tests replace `root`, the root of the file system.
+    """
     for line in _read(root / "proc/self/cgroup"):
         # A line is "ID:CONTROLLERS:PATH". Version 2 has one group for all controllers, and names none.
         controllers, _, path = line.partition(":")[2].partition(":")
@@ -59,6 +62,7 @@ def _control_groups(controller: str, root: Path) -> Iterator[Path]:
 
 
 def _read(path: Path) -> list[str]:
+    """Return a file's words, or none if it cannot be read."""
     with suppress(OSError):
         return path.read_text().split()
     return []

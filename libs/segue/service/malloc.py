@@ -8,9 +8,9 @@ from segue.portability import mallopt
 
 MAX_ARENAS = 2
 PROMPT_BUFFER_BYTES = 2 << 20
-"""Above the size of an agent's request, its text or its token ids."""
+"""A size for `keep_freed_memory` that exceeds the body, the text or the token ids of a long request."""
 TRANSFER_BUFFER_BYTES = 32 << 20
-"""The largest threshold that glibc accepts."""
+"""A size for `keep_freed_memory` in a process that transfers KV cache. It is the largest that glibc accepts."""
 _MIN_KEPT_BYTES = 8 << 20
 
 # The parameter numbers for mallopt(3).
@@ -31,9 +31,11 @@ def limit_arenas() -> bool:
 def keep_freed_memory(buffer_bytes: int = PROMPT_BUFFER_BYTES) -> None:
     """Reuse freed buffers of up to `buffer_bytes`, and return larger ones to the kernel (see mallopt(3)).
 
-    A prompt or a piece of a peer transfer is copied several times, and each copy would fault its pages in again. That
-    takes a third of a transfer's CPU time. Fixed thresholds also keep glibc from adapting to the largest buffer so far,
-    after which the peaks of separate bursts would add up in each thread's heap.
+    A prompt or a piece of a peer transfer is copied several times. If each copy got fresh memory from the kernel, the
+    page faults would take a third of a transfer's CPU time.
+
+    Setting the thresholds also stops glibc from raising them to the largest buffer so far. Each thread's heap would
+    then keep the memory of its own largest burst, and those peaks would add up.
     """
     mallopt(_M_MMAP_THRESHOLD, buffer_bytes)
     mallopt(_M_TRIM_THRESHOLD, max(2 * buffer_bytes, _MIN_KEPT_BYTES))

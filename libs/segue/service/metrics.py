@@ -44,6 +44,12 @@ class MetricsBindError(StartError):
 
 
 class _DataclassCollector(Collector):
+    """Exports each field of a dataclass as one metric.
+
+    `segue.counters` puts the metric's `help` and `kind` into the field's metadata. A field that is a dict also has a
+    `label` there, and its keys are that label's values.
+    """
+
     def __init__(
         self, prefix: str, counters_type: type[DataclassInstance], read: CounterReader, labels: Sequence[str]
     ) -> None:
@@ -104,7 +110,14 @@ class Metrics:
     def export_each(
         self, name: str, counters_type: type[DataclassInstance], read: CounterReader, labels: Sequence[str] = ()
     ) -> None:
-        """Like `export`, for several labelled instances. Never label by tenant or request: those are unbounded."""
+        """Like `export`, for several labelled instances of one dataclass.
+
+        Args:
+            name: The middle part of the metrics' names. It may be empty.
+            counters_type: The dataclass.
+            read: Returns each instance with its label values, such as `[(("ssd",), ssd_counts), ...]`.
+            labels: The labels' names, such as `("tier",)`. Never label by tenant or request: those are unbounded.
+        """
         undocumented = [field.name for field in dataclasses.fields(counters_type) if "help" not in field.metadata]
         if undocumented:
             raise TypeError(
@@ -140,6 +153,7 @@ class Metrics:
             self._server = None
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Answer one HTTP request, and close the connection. With too many connections, drop the oldest first."""
         self._connections = [other for other in self._connections if not other.is_closing()]
         if len(self._connections) >= _MAX_CONNECTIONS:
             self._connections.pop(0).transport.abort()

@@ -157,7 +157,7 @@ class ServiceSettings(BaseSettings):
 
     service: ClassVar[str] = ""
     logs_in_background: ClassVar[bool] = False
-    """For a service that logs so much that it would soon fill a blocked stderr. A crash can lose its last lines."""
+    """Whether a thread writes the log, so that a full stderr cannot block the service. A crash can then lose lines."""
 
     listen: Address = Field("127.0.0.1:0", description="Address of the service's API; port 0 picks a free port")
     metrics_listen: Annotated[Address, OBSERVABILITY] = Field(
@@ -269,7 +269,8 @@ class ServiceSettings(BaseSettings):
         for name, field in cls.model_fields.items():
             if not is_table(field):
                 groups.setdefault(_group_of(field), []).append(name)
-        return dict(sorted(groups.items(), key=lambda item: item[0] in (OBSERVABILITY, TRANSPORT, LIFECYCLE)))
+        common = (OBSERVABILITY, TRANSPORT, LIFECYCLE)
+        return dict(sorted(groups.items(), key=lambda item: item[0] in common))  # False sorts before True.
 
 
 class SettingsError(ValueError):
@@ -380,6 +381,7 @@ def _read_flags(settings: type[ServiceSettings], argv: Sequence[str]) -> tuple[d
             parser.add_argument_group(f"{name} (secret: environment or config file only)", _help_text(settings, name))
 
     def add_flag(_parser: object, flag: str, **options: Any) -> None:
+        """Add a flag to its group's section. `CliSettingsSource` calls this for each field while it is created."""
         name = options["dest"].partition(".")[0]
         field = settings.model_fields[name]
         if is_secret(field) or is_table(field):
@@ -421,7 +423,13 @@ def _refuse_secret_flags(settings: type[ServiceSettings], argv: Sequence[str]) -
 
 
 def _flag_names(words: Sequence[str]) -> str:
-    """Name the flags among unknown arguments. Any value may be a secret, and a value may itself begin with a dash."""
+    """Name the flags among unknown arguments, without any value, because a value may be a secret.
+
+    A value may itself begin with a dash, so the word after a flag without "=" is never shown:
+
+    >>> _flag_names(["--key", "-xyz", "--seed=1", "--other"])
+    '--key --seed --other'
+    """
     names = []
     may_be_value = False
     for word in words:
@@ -433,6 +441,7 @@ def _flag_names(words: Sequence[str]) -> str:
 
 
 def _read_environment(settings: type[ServiceSettings], environ: Mapping[str, str]) -> dict[str, _Input]:
+    """Return the values from `SEGUE_*` variables by setting name. Raise `SettingsError` for a misspelled variable."""
     shared = {f"SEGUE_{name.upper()}": name for name in SHARED_SETTINGS if name in settings.model_fields}
     own = {settings.variable(name): name for name, field in settings.model_fields.items() if not is_table(field)}
     known = shared | own  # The service's own variables come last, so they take precedence below.
@@ -452,6 +461,7 @@ def _read_environment(settings: type[ServiceSettings], environ: Mapping[str, str
     inputs = {}
     for variable, name in known.items():
         value = environ.get(variable, "")
+        # One of Kubernetes' own variables may have the same name as a setting's. Its value gives it away.
         is_link = _KUBERNETES_LINK.search(variable) and value.startswith(("tcp://", "udp://", "sctp://"))
         # Optional entries in a deployment manifest produce empty variables, which count as unset.
         if value and not is_link:
@@ -460,6 +470,7 @@ def _read_environment(settings: type[ServiceSettings], environ: Mapping[str, str
 
 
 def _read_file(settings: type[ServiceSettings], path: Path) -> dict[str, _Input]:
+    """Return the values in the config file by setting name. The service's table overrides the shared keys."""
     service = settings.service
     try:
         document = tomllib.loads(path.read_text(encoding="utf-8"))
@@ -508,12 +519,12 @@ def _suggest(unknown: str, known: Iterable[str], prefix: str = "") -> str:
 def _format_problem(settings: type[ServiceSettings], problem: ErrorDetails, inputs: Mapping[str, _Input]) -> str:
     """Turn one pydantic error into a line that an operator can act on."""
     message = problem["msg"].removeprefix("Value error, ")
-    if not problem["loc"]:
+    if not problem["loc"]:  # The error is about a combination of settings, and its message names them.
         return message
     message = message[:1].lower() + message[1:]
     name, *nested_keys = map(str, problem["loc"])
     field = settings.model_fields[name]
-    given = inputs.get(name, _Input(None, settings.flag(name)))
+    given = inputs.get(name, _Input(value=None, origin=settings.flag(name)))
 
     if is_table(field):
         origin = ".".join([given.origin, *nested_keys])

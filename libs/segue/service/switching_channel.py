@@ -26,7 +26,7 @@ class SwitchingChannel:
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._current = _Connection(channel)
-        self._retired: set[_Connection] = set()
+        self._retired: set[_Connection] = set()  # Replaced channels that still have running calls.
         self._closed = False
 
     async def __aenter__(self) -> Self:
@@ -54,6 +54,7 @@ class SwitchingChannel:
 
         return partial(self._start_call, method, bind)
 
+    # A generated stub calls one of these four for each of its RPCs, when the stub is created.
     unary_unary = partialmethod(_method, "unary_unary")
     unary_stream = partialmethod(_method, "unary_stream")
     stream_unary = partialmethod(_method, "stream_unary")

@@ -2,7 +2,7 @@
 
 Every channel from `open_channel` names the version in its user agent. A server answers the calls in `_CONNECTING_CALLS`
 with its own version in the initial metadata, and the caller checks that with `check_server`, so that both ends log
-a mismatch.
+a mismatch. `checked_response` and `checked_stream` add that check to a unary and to a streaming call.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ router or worker that does not know the field refuses the request."""
 
 _KEY = "segue-protocol"
 _USER_AGENT = re.compile(rf"{_KEY}/(\d{{1,9}})\b")
+# The calls with which one service begins to use another. Only these are checked.
 _CONNECTING_CALLS = frozenset(
     {
         "/segue.v1.Router/Attach",
@@ -77,6 +78,8 @@ class VersionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type
 
 
 def _guard(behavior: Behavior, method: str) -> Behavior:
+    """Put the check in front of a servicer's method, which either yields its responses or returns one."""
+
     async def generator(request: Any, context: Any) -> AsyncIterator[Any]:
         await _check_client(method, context)
         async with aclosing(behavior(request, context)) as responses:
@@ -97,7 +100,7 @@ async def _check_client(method: str, context: Any) -> None:
     await context.send_initial_metadata(((_KEY, own),))  # A refused client logs the mismatch too.
     is_operators_tool = not version and Role.OPERATOR in ALLOWED_ROLES[method]
     if version != own and not is_operators_tool:
-        error = ProtocolVersionError(version, own)
+        error = ProtocolVersionError(client=version, server=own)
         _log_refusal(method, error, client=context.peer(), method=method.removeprefix("/"))
         raise error
 
@@ -112,7 +115,7 @@ async def check_server(call: Any, server: str) -> None:
     own = str(PROTOCOL_VERSION)
     if version != own:
         call.cancel()
-        error = ProtocolVersionError(own, version)
+        error = ProtocolVersionError(client=own, server=version)
         _log_refusal(server, error, server=server)
         raise grpc.aio.AioRpcError(error.code, grpc.aio.Metadata(), grpc.aio.Metadata(), str(error), None)
 
@@ -122,7 +125,7 @@ async def checked_response(call: Any, server: str) -> Any:
     try:
         response = await call
     except grpc.aio.AioRpcError as error:
-        if error.code() is ProtocolVersionError.code:
+        if error.code() is ProtocolVersionError.code:  # If the version is the reason, log the mismatch here too.
             await check_server(call, server)
         raise
     await check_server(call, server)

@@ -1,4 +1,8 @@
-"""Authorize each call by the role in the client's certificate, which the TLS handshake has already verified."""
+"""Authorize each call by the role in the client's certificate, which the TLS handshake has already verified.
+
+`ALLOWED_ROLES` lists the roles that may call each method. The read-only role `viewer` also gets its responses without
+the fields in `HIDDEN_FROM_VIEWERS`. In this module, `continuation` is gRPC's name for the next interceptor.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +54,8 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-
         return wrap_handler(handler, lambda behavior: self._guard(behavior, str(handler_call_details.method)))
 
     def _guard(self, behavior: Behavior, method: str) -> Behavior:
+        """Wrap a servicer's method, which either yields its responses or returns one."""
+
         async def generator(request: Any, context: Any) -> AsyncIterator[Any]:
             role = self._authorize(method, context)
             async with aclosing(behavior(request, context)) as responses:
@@ -84,6 +90,7 @@ def _visible_part(response: Any, role: Role) -> Any:
 
 
 def _clear_hidden_fields(message: Message) -> None:
+    """Clear the hidden fields in place, at any depth. A hidden string becomes `WITHHELD`."""
     for field, value in message.ListFields():
         if field.full_name in HIDDEN_FROM_VIEWERS:
             message.ClearField(field.name)
@@ -91,7 +98,8 @@ def _clear_hidden_fields(message: Message) -> None:
                 setattr(message, field.name, WITHHELD)
         elif isinstance(value, Message):
             _clear_hidden_fields(value)
-        elif field.message_type is not None:
-            for item in value.values() if field.message_type.GetOptions().map_entry else value:
+        elif field.message_type is not None:  # A map, or a list of messages.
+            items = value.values() if field.message_type.GetOptions().map_entry else value
+            for item in items:
                 if isinstance(item, Message):
                     _clear_hidden_fields(item)

@@ -16,7 +16,14 @@ from segue.service.switching_channel import SwitchingChannel
 
 
 class ReloadingChannel(SwitchingChannel):
-    """Opens a new channel for new calls whenever the TLS files have changed."""
+    """Opens a new channel for new calls whenever the TLS files have changed.
+
+    The base class calls `_start_call` for each RPC. After `_switch_to`, running calls finish on the old channel.
+
+    Args:
+        files: The TLS files. Their `current` returns the same object until their contents change.
+        connect: Opens a channel with the given credentials.
+    """
 
     def __init__(self, files: TlsFiles, connect: Callable[[grpc.ChannelCredentials], grpc.aio.Channel]) -> None:
         self._files = files

@@ -80,12 +80,12 @@ class TlsFiles:
         self._role = role
         self._counters = TlsCounters()
         self._lock = threading.Lock()
-        self._problem = ""
+        self._problem = ""  # Why the latest reload failed, if it did. The same reason is not logged twice in a row.
         self._read_at = time.monotonic()
         self._adopt(self._read())
 
     def current(self) -> Pems:
-        """Return the contents to use for a new connection."""
+        """Return the contents to use for a new connection. It is the same object until a change takes effect."""
         with self._lock:
             if time.monotonic() - self._read_at >= RELOAD_INTERVAL_S:
                 self._read_at = time.monotonic()
@@ -150,6 +150,8 @@ class TlsFiles:
             raise TlsFileError(
                 f"{self._cert_file} was not issued by a CA in {self._ca_file}", remedy="add its CA to that file"
             )
+
+        # Every certificate in the chain must be valid, but one valid CA among the issuers is enough.
         start = chain[0].not_valid_before_utc
         end = min(link.not_valid_after_utc for link in chain)
         ca_end = max(ca.not_valid_after_utc for ca in issuers)
@@ -172,6 +174,7 @@ class TlsFiles:
             raise TlsFileError(f"{self._key_file} is not the key of {self._cert_file}", remedy=remedy)
 
     def _check_role(self, certificate: x509.Certificate) -> None:
+        """Check that the Common Name is the role, and that a gRPC server has the DNS name that its clients require."""
         role = self._role
         if role is None:
             return
