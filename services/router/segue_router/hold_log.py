@@ -48,7 +48,7 @@ class HoldLog:
 
     def check(self) -> None:
         """Log the outages that have begun or ended since the last call."""
-        held = self._machine.uncovered_models
+        held = self._machine.uncovered_models  # The names of the models whose requests wait for a ready worker.
         for name in sorted(self._reported):
             if self._has_ready_worker(name):
                 self._reported.remove(name)
@@ -67,6 +67,7 @@ class HoldLog:
                 )
 
     def _has_ready_worker(self, name: str) -> bool:
+        """Return whether a live worker that is not draining serves any variant of the model name."""
         fingerprints = {model.fingerprint for model in self._models.cached(name) or ()}
         ready = (view for view in self._fleet.views().values() if not view.draining)
         return any(fingerprints.intersection(view.heartbeat.models) for view in ready)

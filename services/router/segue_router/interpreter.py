@@ -116,14 +116,14 @@ class Interpreter:
             case CancelTimer():
                 self._cancel_timer(effect.timer)
             case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptJudged() | AttemptMeasured():
-                self._fleet.account(effect, now_ms())
+                self._fleet.account(effect, now_ms())  # Update routing's view of the workers' load and speed.
 
     def _send_offer(self, effect: SendOffer) -> None:
-        """Send an offer, and say where its token runs go, since they bypass the machine."""
+        """Send an offer. The attempt's token runs bypass the machine, so `forward` passes them on to the client."""
         if effect.offer.request.prefetch:  # It has no client.
             self._assignments.offer(effect, forward=lambda _run: None)
             return
-        if effect.output.tokens:
+        if effect.output.tokens:  # An earlier attempt has delivered tokens.
             self._metrics.record_resume()
         self._assignments.offer(effect, forward=self._requests.sink(effect.output.submission_id).forward)
 
@@ -131,7 +131,7 @@ class Interpreter:
         self._cancel_timer(timer)
         on_expiry = partial(self._on_timer, timer)
         if timer.kind is TimerKind.OFFER:
-            # This timeout counts against the worker, so it must leave out the time for which this router stalls.
+            # This timeout counts against the worker. A `SilenceTimer` pauses while this router's event loop is stalled.
             self._timers[timer] = SilenceTimer(delay_s, on_expiry)
         else:
             self._timers[timer] = asyncio.get_running_loop().call_later(delay_s, on_expiry)

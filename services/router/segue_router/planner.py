@@ -1,13 +1,28 @@
 """Make the plans that the router's state machine asks for. This is the I/O around the `routing` package.
 
-For each `PlanRequested` effect, a background task resolves the model name to its variants, hashes the prompt, and runs
-`routing.steps.plan_steps`, which may ask for the prompt's chunks in the catalog. The plan returns as a `Planned` event.
+For each `PlanRequested` effect, a background task takes these steps:
+
+1. It resolves the model name to its variants. Each is a `Model`.
+2. It hashes the prompt for each variant. A `Variant` is a `Model` with the prompt's chunk hashes and catalog entries.
+3. It runs `routing.steps.plan_steps`, which ranks the workers and may ask for the prompt's chunks in the catalog.
+4. If no worker is ready, `Coverage` decides how long the request may wait for one. Such a request is "held".
+5. It returns the plan as a `Planned` event. A plan has either ranked candidates or an `Obstacle` that says why not.
 
 Every effect is answered. A slow or unavailable catalog only makes the plan worse, because it is then based on cached
 entries. A router that has no endpoint map, or cannot resolve the model name, refuses the request.
 
 A stream that has begun stays on its variant while a worker of that variant has capacity for it, because only those
 workers can restore its KV cache. Otherwise it moves to any variant with the same weights hash, and is prefilled there.
+
+These fields of the effect decide how a request is planned:
+
+    fingerprint          The variant that generated the stream's latest token. It is empty for a new request.
+    query_catalog        Whether the catalog may be asked. Otherwise only cached entries are used.
+    waited_for           Why the request was queued, if it was. NO_WORKER means that it was held.
+    reserve_if_declined  The request is starved.
+    avoid                The workers that recently failed the request.
+
+`Planner.explain` plans a hypothetical request for the `Explain` RPC, without the state machine.
 """
 
 from __future__ import annotations
@@ -41,7 +56,10 @@ from segue_router.tracing import RequestSpans
 _LONG_LOOKUP_BUDGET_S = 2.0
 """The budget for `Explain`, for a resumed stream, and for a request that has waited for a worker to start."""
 _LOOKUP_S_PER_TOKEN = 1e-5
-"""Extends the budget for a whole prompt, since giving up means prefilling it. A GPU takes about ten times as long."""
+"""Added to the budget for each token when a whole prompt is looked up.
+
+A long prompt is worth a longer wait, since giving up means prefilling it, which takes a GPU about ten times as long.
+"""
 _MAX_HELD_LOOKUPS = 8
 """A model's first worker wakes all requests that were held for it. Only this many hash and look up at once.
 
@@ -148,8 +166,9 @@ class Planner:
                 allowed = listed
                 plan = await self._plan_for_variants(effect, allowed)
 
-            # An obstacle must still hold when the machine gets it, because a change wakes only the requests that are
-            # queued already. The workers were read after the last `await`, but the name's variants may have changed.
+            # Plan again if no candidate was found and the name's variants have changed meanwhile. That change has
+            # woken only the requests that were queued already, so this one would wait in vain. The workers need no
+            # such check, because they were read after the last `await`.
             if plan.obstacle is None or listed == self._models.cached(request.model):
                 break
 
@@ -191,14 +210,16 @@ class Planner:
         request = effect.request
         long_budget_s = max(self._lookup_budget_s, _LONG_LOOKUP_BUDGET_S)
         was_held = effect.waited_for is WaitReason.NO_WORKER
-        if not models or not was_held:
+        if not models or not was_held:  # The usual case.
             # A resumed stream's history is probably stored, and the catalog is busiest just after a node is lost.
             budget_s = long_budget_s if effect.fingerprint else self._lookup_budget_s
             return await self._hash_and_rank(effect, models, budget_s)
 
-        if not self._has_ready_worker(request, models):  # Hundreds of long prompts may be held, so skip hashing.
+        # The request was held. Hundreds of long prompts may be, so do not hash them while there is still no worker.
+        if not self._has_ready_worker(request, models):
             return Plan(obstacle=no_worker(request))
-        # The model's last worker may have stored this conversation in its drain, after the first lookup.
+        # Ask the catalog again. The model's last worker may have stored this conversation in its drain, after the
+        # request's first lookup.
         async with self._held_lookups:
             return await self._hash_and_rank(replace(effect, query_catalog=True), models, long_budget_s)
 
@@ -219,10 +240,12 @@ class Planner:
             suspect=effect.suspect,
         )
         step = next(steps)
-        if isinstance(step, Plan):  # The catalog is not needed.
+        if isinstance(step, Plan):  # A worker has the prompt on its device, so the catalog is not needed.
             self._metrics.record_lookup("covered")
 
-        # Each step before the plan is a question for the catalog, whose answer is written into the step.
+        # Each step before the plan is a question for the catalog, whose answer is written into the step:
+        # - `LookUp` asks for the entries of the whole prompt.
+        # - `HasMore` asks whether more than `step.tokens` of the prompt are stored. Its answer defaults to True.
         while not isinstance(step, Plan):
             if isinstance(step, LookUp):
                 budget_s += _LOOKUP_S_PER_TOKEN * request.max_cached_tokens
@@ -234,6 +257,7 @@ class Planner:
         return replace(step, revision=revision)
 
     def _has_ready_worker(self, request: GenerationRequest, models: Sequence[Model]) -> bool:
+        """Return whether a live worker that is not draining has one of these variants and the request's tokenizer."""
         return any(
             model.fingerprint in view.heartbeat.models and request.suits_tokenizer(view.heartbeat.tokenizer)
             for view in self._fleet.views().values()
@@ -260,14 +284,16 @@ def _can_continue(model: Model, request: GenerationRequest, weights_hash: str) -
     """Return whether a variant has a stream's weights hash and enough context. Tokenizers are compared per worker."""
     if not weights_hash or model.weights_hash != weights_hash:
         return False
-    return not model.max_context or len(request.tokens) < model.max_context
+    is_context_unknown = not model.max_context
+    return is_context_unknown or len(request.tokens) < model.max_context
 
 
 def _has_free_capacity(plan: Plan, avoid: Collection[str]) -> bool:
     """Return whether the plan's best worker is not to be avoided, and need not preempt another request."""
     if not plan.ranked:
         return False
-    return plan.ranked[0].candidate.worker not in avoid and plan.prompt.preempting_tenant is None
+    needs_preemption = plan.prompt.preempting_tenant is not None
+    return plan.ranked[0].candidate.worker not in avoid and not needs_preemption
 
 
 def _hash_prompt(models: Sequence[Model], request: GenerationRequest) -> list[Variant]:

@@ -1,10 +1,16 @@
 """Report the router's readiness to `/readyz` and the gRPC health service.
 
-A new router is ready once it has heartbeats from most of the reachable workers, or if the catalog lists none. Earlier,
-it would crowd its requests onto a few workers and miss their cached prefixes.
+    The tunnel pool is closing.    The router is not ready.
+    The catalog lists no worker.   It is ready, because there is nothing to wait for.
+    The router is starting.        It is ready once the pool is ready and most reachable workers have sent a heartbeat.
+    The router has started.        It is ready, unless `pool.serve_partial` is off and the pool is not ready.
 
-It then stays ready even without workers, because it must queue the requests that wait for one. Only if the setting
-`pool.serve_partial` is off does it become unready again, while it cannot reach the workers that the catalog lists.
+The first row that applies decides. The router counts as starting until it is first ready, for at most `_MAX_START_S`.
+The pool is ready while every cell has its minimum of tunnels or, with the setting `pool.serve_partial`, some cell has a
+tunnel.
+
+A starting router waits, because it would otherwise crowd its requests onto a few workers and miss their cached
+prefixes. Later it stays ready even without workers, because it must queue the requests that wait for one.
 """
 
 from __future__ import annotations
@@ -86,8 +92,9 @@ def _too_few_workers(pool: TunnelPool, monitor: WorkerMonitor) -> str | None:
     """Return the text that `/readyz` shows while too many reachable workers have not sent a heartbeat."""
     # A worker whose heartbeats have timed out does not count as reachable, even if it has a tunnel.
     silent = {record.worker for record in monitor.registry.records() if record.silent}
-    known = monitor.fleet.views().keys()
-    reachable = len((pool.expected_workers() - silent) | known)
+    known = monitor.fleet.views().keys()  # The workers with a current heartbeat.
+    expected = pool.expected_workers()  # The listed workers, except those that are drained or could not be dialed.
+    reachable = len((expected - silent) | known)
     if len(known) >= _KNOWN_FRACTION * reachable:
         return None
     return f"only {len(known)} of {reachable} reachable workers have sent a heartbeat"

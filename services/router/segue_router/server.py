@@ -73,7 +73,7 @@ class Router:
         self.spans = RequestSpans()
         self.readiness = ReadinessReporter(service)
         self.machine = RouterMachine(settings.router_config())
-        feed = self._feed
+        feed = self._feed  # Passes an event to the machine.
         spawn = service.spawn
 
         # Catalog clients.
@@ -83,7 +83,9 @@ class Router:
         self.models = ModelResolver(catalog, spawn, on_change=self._replan_waiting)
         self.lookups = ChunkLookup(catalog, FactCache(settings.fact_config()), self.metrics, spawn)
 
-        # Worker connections.
+        # Worker connections. `fleet` is routing's view of the live workers, which `monitor` updates from their
+        # heartbeats. `assignments` sends offers and receives tokens, over a tunnel or else a direct gRPC call.
+        # `coverage` and `hold_log` deal with the requests whose model has no ready worker.
         fleet = Fleet(settings.routing_config(), _log_suspension)
         codec = TunnelCodec()
         self.worker_routes = Registry()
@@ -112,7 +114,7 @@ class Router:
             self.workers.pool,
             self.direct_calls,
             spawn,
-            self.monitor.order,
+            heartbeat_order=self.monitor.order,
         )
 
         # Planning and decision records.
@@ -132,7 +134,7 @@ class Router:
         self.decision_writer = DecisionWriter(catalog, router_id)
         self.decisions = DecisionRecorder(self.metrics, self.decision_writer)
 
-        # The gRPC API.
+        # The gRPC API. `attach` serves the ingresses' tunnels, and `servicer` the RPCs of operators.
         self.ingress_routes = Registry()
         self.requests = ActiveRequests(feed, self.spans, self.metrics, self.models.weights_hash)
         self.attach = AttachServer(self.ingress_routes, self.requests, spawn)
@@ -188,7 +190,10 @@ class Router:
         await self.readiness.wait_started(_POOL_START_TIMEOUT_S)
 
     async def drain(self, grace_s: float) -> None:
-        """Refuse new requests and let running ones finish. Ingresses resume those that outlast `grace_s` elsewhere."""
+        """Refuse new requests, and let running ones finish within `grace_s`.
+
+        The ingresses resume any unfinished requests on another router.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + grace_s
         try:
@@ -204,7 +209,7 @@ class Router:
             # Use the rest of the grace period to close the workers' tunnels and to store the last decisions.
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
-                    await self.workers.pool.shutdown(0.0)
+                    await self.workers.pool.shutdown(grace_s=0.0)
             remaining_s = max(0.0, deadline - loop.time())
             await self.decision_writer.flush(min(_DECISION_FLUSH_TIMEOUT_S, remaining_s))
         finally:

@@ -1,5 +1,7 @@
 """OpenTelemetry spans of the router: `route` covers a whole request, with `plan` and `attempt` as its children.
 
+The name `route` refers to routing, not to a tunnel's routes.
+
 `route` continues the caller's trace. The context of `attempt` is sent to the worker, so the worker's spans appear under
 the attempt that caused them. Without a collector, the caller's context is forwarded unchanged.
 
@@ -46,8 +48,9 @@ class _ParentContext(NamedTuple):
 class RequestSpans:
     """The open spans of all active requests.
 
-    A duplicate submission has a `route` span of its own. Plans and attempts know only their request id, and belong to
-    the submission that had that id first.
+    A submission is one arrival of a request, and has a unique submission id. Two submissions with the same request id
+    can overlap, until the machine has rejected the second one. Each has a `route` span of its own. Plans and attempts
+    know only their request id, so their spans become children of the first submission's span.
     """
 
     def __init__(self) -> None:
@@ -123,7 +126,7 @@ class RequestSpans:
         span.set_attribute("segue.generated_tokens", delivery.usage.generated_tokens)
         span.set_attribute("segue.cached_tokens", delivery.usage.cached_tokens)
         served = delivery.served
-        if served.attempts:
+        if served.attempts:  # The request was offered to a worker at least once.
             span.set_attribute("segue.worker", served.worker)
             span.set_attribute("segue.attempts", served.attempts)
             span.set_attribute("segue.tier", served.tier.name.lower())
@@ -139,7 +142,7 @@ class RequestSpans:
                 telemetry.finish(span)
 
     def _context(self, request_id: str) -> Context:
-        # The prefetch of a handover appears in the trace of its stream.
+        # The prefetch of a handover appears in the trace of its stream, whose id `stream_id` derives from its own.
         entry = self._contexts.get(request_id) or self._contexts.get(stream_id(request_id))
         return entry.context if entry is not None else Context()
 

@@ -2,6 +2,9 @@
 
 Each Attach call is a tunnel: a long-lived gRPC stream that multiplexes one route (logical stream) per request. A route
 starts with a submission. If it closes before the request finishes, that request is cancelled.
+
+The router answers on the route with deliveries and token runs. A delivery has an attempt's first tokens
+(`TokensDelivery`) or the request's final outcome, after which the route is closed.
 """
 
 from __future__ import annotations

@@ -70,7 +70,7 @@ class PoolAdmin:
         keys = {
             view.key
             for view in self._pool.status().pool.endpoints
-            if view.key.worker == worker and address in ("", view.key.address)
+            if view.key.worker == worker and address in ("", view.key.address)  # An empty address matches all.
         }
         if not keys:
             raise UnknownEndpointError(
@@ -81,21 +81,23 @@ class PoolAdmin:
 
         log.info("endpoint drain changed by operator", worker=worker, address=address, drained=not request.resume)
         self._pool.drain(worker, address, drained=not request.resume)
-        self._monitor.update_routable(self._pool)
+        self._monitor.update_routable(self._pool)  # Routing skips a worker whose tunnels accept no new routes.
         self._replan_waiting()
 
+        # A writer's `bound` is the number of its open routes.
         writers = self._pool.status().pool.writers
         routes = sum(view.bound for view in writers if view.worker == worker and address in ("", view.address))
         return router_pb2.DrainEndpointResponse(endpoints=len(keys), routes=routes)
 
     def swap(self) -> router_pb2.SwapGenerationResponse:
         """Start replacing all tunnels and return the new generation's number. Raises NoMapError."""
-        if not self._pool.status().pool.generation:
+        if not self._pool.status().pool.generation:  # Generations are numbered from 1.
             raise NoMapError(
                 "there is no endpoint map with a worker yet", remedy="start a worker, or the catalog", retry_after_s=1.0
             )
         self._pool.swap()
         snapshot = self._pool.status().pool
+        # The new generation is pending until it has replaced the active one, which may have happened already.
         generation = snapshot.pending.generation if snapshot.pending is not None else snapshot.generation
         log.info("tunnel swap requested by operator", generation=generation)
         return router_pb2.SwapGenerationResponse(generation=generation)

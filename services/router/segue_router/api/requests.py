@@ -3,8 +3,10 @@
 `attach` and the `Generate` RPC submit requests here, each with a sink for its output. The interpreter calls `deliver`
 for each `Deliver` effect, which carries an attempt's first tokens or the request's final outcome.
 
-Each submission gets a submission id, a number that is never reused and that the machine repeats in every delivery.
-A late delivery therefore cannot reach a newer submission with the same request id.
+A submission is one arrival of a request. It gets a submission id, a number that is never reused and that the machine
+repeats in every delivery. A late delivery therefore cannot reach a newer submission with the same request id.
+
+This module also validates the tenant's salt, and opens and closes each request's trace span.
 """
 
 from __future__ import annotations
@@ -130,8 +132,8 @@ class ActiveRequests:
     def _cancel_if_failed_over(self, request: GenerationRequest, tunnel_id: int) -> None:
         """Cancel the same tenant's active submission with this request id, unless it came on the same tunnel.
 
-        The ingress has then failed over before the router noticed the broken connection. The machine rejects any other
-        duplicate id.
+        The same id on another tunnel means that the ingress has reconnected and resubmitted the request, before the
+        router noticed that the old connection was broken. The machine rejects any other duplicate id.
         """
         previous_id = self._submission_by_request_id.get(request.request_id)
         if previous_id is None:
@@ -180,8 +182,10 @@ class ActiveRequests:
         if requester is not None:
             if self._submission_by_request_id.get(requester.request_id) == submission_id:
                 del self._submission_by_request_id[requester.request_id]
+            # The machine uses FAILED_PRECONDITION only for a quarantined prompt. Log it only if this submission has
+            # made an attempt, because a client that keeps resending the prompt would otherwise flood the log.
             quarantined = isinstance(delivery, ErrorDelivery) and delivery.code is StatusCode.FAILED_PRECONDITION
-            if quarantined and delivery.served.attempts:  # Resent prompts that never ran would flood the log.
+            if quarantined and delivery.served.attempts:
                 owner = tenancy.owner(requester.salt)
                 log.warning("request may have crashed workers", owner=owner, request_id=requester.request_id)
             requester.sink.deliver(delivery)

@@ -1,6 +1,9 @@
 """The RPCs of `segue.v1.Router` for operators and tools. router.proto documents each of them.
 
 `Generate` and `Explain` use the same state machine and planner as ingress traffic, which arrives through attach.py.
+
+`Generate` answers with a stream of deliveries. Each has either tokens or, at the end, the request's outcome: completed,
+error or cancelled.
 """
 
 # ruff: noqa: N802 - gRPC method names come from router.proto
@@ -84,8 +87,9 @@ class _BufferedSink:
 
     def forward(self, payload: bytes, /) -> None:
         run = router_pb2.AttachMessage.FromString(payload).run
-        latest = self._latest.tokens
-        was_merged = bool(self._pending) and extend_run(latest, run)
+        latest = self._latest.tokens  # A `TokensDelivery`, because a run always follows one.
+        is_latest_unread = bool(self._pending)
+        was_merged = is_latest_unread and extend_run(latest, run)  # This appends the run to `latest` if it can.
         if not was_merged:
             # A run has only tokens and logprobs, so the other fields come from the delivery that it continues.
             tokens = router_pb2.TokensDelivery(
@@ -156,7 +160,7 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
 
     async def Cancel(self, request: router_pb2.CancelRequest, context: Any) -> router_pb2.CancelResponse:
         request_id = request.request_id
-        if self._machine.phase(request_id) is Phase.DONE:
+        if self._machine.phase(request_id) is Phase.DONE:  # An unknown request is DONE too.
             raise NotActiveError(
                 f"request {request_id!r} is not active at this router",
                 remedy="check whether it has finished or runs at another router",
@@ -221,7 +225,7 @@ def _with_defaults(submission: Submission, time_remaining_s: float | None) -> Su
     request = submission.request
     if not request.request_id:
         request = replace(request, request_id=f"grpc-{secrets.token_hex(8)}")
-    if not request.output_start:
+    if not request.output_start:  # The prompt is the input without the output that the caller already has.
         request = replace(request, output_start=max(0, len(request.tokens) - submission.delivered))
     if not request.deadline_ms and time_remaining_s is not None:
         remaining_ms = min(math.floor(time_remaining_s * 1_000), _MAX_DEADLINE_MS)

@@ -37,12 +37,17 @@ def _explained_chain(variant: Variant) -> router_pb2.ExplainedChain:
 
     A model's sliding windows or recurrent state may be stored only at some boundaries. The chunks after the last such
     boundary cannot be restored, and so are not marked.
+
+    Args:
+        variant: Its `chain` has the hashes of the prompt's own chunks and tail. Its `entries` are the catalog's entries
+            for the leading chunks, and its `tail` is the entry of a stored tail that directly follows them.
     """
     chain = variant.chain
     message = router_pb2.ExplainedChain(fingerprint=variant.model.fingerprint, root=chain.base)
 
     # A chunk has receipts once its objects are uploaded.
-    restorable = variant.entries[: variant.model.restorable(variant.entries)]
+    restorable_count = variant.model.restorable(variant.entries)
+    restorable = variant.entries[:restorable_count]
     durable = {entry.chunk.hash for entry in restorable if entry.chunk.receipts}
     for node in chain.chunks:
         message.nodes.append(_chain_node(node, durable=node.hash in durable))
@@ -83,8 +88,9 @@ def _worker_status(
         status.endpoint.CopyFrom(message)
     if record is not None:
         status.tunnels = len(record.tunnels)
-        status.resident = monitor.fleet.prefix_index.count(name)
-        status.held = monitor.fleet.tier_index.count(name)
+        status.resident = monitor.fleet.prefix_index.count(name)  # On its device.
+        status.held = monitor.fleet.tier_index.count(name)  # In its RAM or on its SSD.
+        # `listening_ms` is the clock of heartbeat timeouts, which stops while this router is stalled.
         status.heartbeat_age_ms = max(0, round(monitor.listening_ms() - record.last_heartbeat_ms))
         if record.heartbeat is not None:
             # The lists of cached prefixes are long, and `resident` and `held` above give their sizes.

@@ -1,21 +1,25 @@
 """Find out which KV cache chunks of a prompt are in the object store, without delaying the request for long.
 
-The planner calls this with a `Variant`, which has the prompt's chain of full chunks under one model variant. A shorter
-*tail* chunk may follow them. Each call has a budget, which is the longest time that it waits for the catalog.
+The planner calls this with a `Variant`, whose `chain` has the hashes of the prompt's full chunks under one model
+variant. It gets back a copy with the catalog's `entries` for the leading chunks, and the entry of a `tail` after them.
+Each call has a budget, which is the longest time that it waits for the catalog.
 
 Chunks are immutable, so their catalog entries are cached, and only the rest of the prompt is fetched:
 
     chunks    | cached | cached | cached | not cached | not cached | tail |
     fetched                              |------------------------------->|
 
-There are two exceptions. A chunk can be deleted, so the whole chain is fetched again once any entry is too old (stale).
-And the sliding windows or recurrent state of a chunk can be stored later than the rest of it, so for a model that has
-them, the fetch begins after the last chunk that is known to have them.
+"Cached" always refers to this router's cache of entries, not to KV cache. A fetch ends at `request.max_cached_tokens`,
+which is the longest prefix that a worker could reuse. It begins earlier than shown in two cases:
 
-Concurrent requests with a common prefix share one fetch. A catalog that fails is handled in one of two ways:
+- A chunk can be deleted. The whole chain is therefore fetched again once any of its entries is too old (stale).
+- A chunk's sliding windows or recurrent state can be stored later than the rest of it. For a model that has them, the
+  fetch therefore begins after the last chunk that is known to have them.
 
-- If it fails quickly, the lookup is retried. Once that has not helped, lookups are not retried until one succeeds.
-- If it or etcd hangs, requests skip their lookups, and one small lookup is repeated until it is answered.
+Concurrent requests with a common prefix share one fetch. A failing catalog is in one of two states:
+
+- It is down if calls fail quickly even after retries. Requests still call it, but without retries until one succeeds.
+- It is hung if calls stay unanswered. Requests skip their lookups, and one small call is repeated until it is answered.
 """
 
 from __future__ import annotations
@@ -49,7 +53,7 @@ log = get_logger(__name__)
 
 @dataclass(slots=True)
 class _Fetch:
-    """A Lookup RPC in flight. `revision` stays 0 unless it succeeds."""
+    """A Lookup RPC in flight. If it succeeds, its task fills the cache and sets `revision`, which otherwise stays 0."""
 
     timeout_s: float
     task: asyncio.Task[None] = field(init=False)
@@ -83,8 +87,12 @@ class ChunkLookup:
         return replace(variant, entries=entries, tail=self._cached_tail(variant, request, _end_of(entries)))
 
     async def has_more(self, variant: Variant, request: GenerationRequest, tokens: int, budget_s: float) -> bool:
-        """Return whether the catalog is known to have more than `tokens` of the prompt. It is asked about one chunk."""
-        if not variant.model.groups:  # Its engine stores no KV cache.
+        """Return whether the catalog is known to have more than `tokens` of the prompt.
+
+        The catalog is asked about one chunk only. For 600 tokens and chunks of 256, that is positions [512, 768). The
+        answer is yes if that chunk is stored, or a tail that begins at 512 and ends after 600.
+        """
+        if not variant.model.groups:  # Without layer groups, its engine stores no KV cache.
             return False
 
         # Ask about the chunk that contains the next token.
@@ -96,6 +104,7 @@ class ChunkLookup:
             fetch = self._start_fetch(variant, request, start, start + size, budget_s)
             await self._wait(fetch, budget_s)
 
+        # A successful fetch has filled the cache. `hash_at` gives the hash of the chunk that ends at a position.
         if self.cache.entry(variant.model.fingerprint, variant.chain.hash_at(start + size)):
             return True
         tail = self._cached_tail(variant, request, start)
@@ -127,7 +136,8 @@ class ChunkLookup:
             self._metrics.record_lookup("shared")
             await asyncio.wait({shared.task}, timeout=budget_s)
             usable = self._usable_prefix(variant)
-            # If the catalog lacks the shared chunk, it cannot have any chunk that follows it.
+            # If the other fetch added nothing, it was late or failed, or the catalog lacks the shared chunk and thus
+            # all later ones. A second fetch would not help. Otherwise this prompt may go on differently and need one.
             found_nothing = len(self._known(variant).entries) <= cached_before
             if found_nothing or self._is_fully_cached(variant, usable.entries, request):
                 return LookupResult(self.from_cache(variant, request), shared.revision)
@@ -170,18 +180,23 @@ class ChunkLookup:
         return since_ms is not None and now_ms() - since_ms > max(_HANG_MS, budget_s * 1_000)
 
     def _usable_prefix(self, variant: Variant) -> KnownPrefix:
-        """Return the cached entries up to the last boundary at which a restore can end."""
+        """Return the cached entries up to the last boundary at which a restore can end.
+
+        That is all of them, unless the model has sliding windows or recurrent state that only some chunks store.
+        """
         known = self._known(variant)
         return KnownPrefix(entries=known.entries[: variant.model.restorable(known.entries)], stale=known.stale)
 
     def _known(self, variant: Variant) -> KnownPrefix:
+        """Return the cached entries of the prompt's chunks up to the first gap, and whether any of them is stale."""
         return self.cache.known(variant.model.fingerprint, [node.hash for node in variant.chain.chunks], now_ms())
 
     def _cached_tail(self, variant: Variant, request: GenerationRequest, start: int) -> ChunkEntry | None:
         """Return the longest cached tail that begins at `start`, which is the end of a full chunk or 0."""
         chain = variant.chain
         rest = request.tokens[start : min(request.max_cached_tokens, start + chain.chunking.chunk_tokens)]
-        for tail in reversed(tails_after(chain.hash_at(start), rest, start, chain.chunking)):
+        longest_first = reversed(tails_after(chain.hash_at(start), rest, start, chain.chunking))
+        for tail in longest_first:
             entry = self.cache.entry(variant.model.fingerprint, tail.hash)
             if entry is not None:
                 return entry
@@ -192,7 +207,8 @@ class ChunkLookup:
         if len(entries) < len(variant.chain.chunks):
             return False
 
-        # A tail's length is a multiple of `tail_tokens`.
+        # A tail's length is a multiple of `tail_tokens`. If that is 16, and 87 reusable tokens follow the last full
+        # chunk (which ends at `full_end`), the longest tail has 80.
         step = variant.chain.chunking.tail_tokens
         longest = (request.max_cached_tokens - variant.chain.full_end) // step * step
         if not longest:
@@ -203,7 +219,7 @@ class ChunkLookup:
     async def _fetch(self, variant: Variant, request: GenerationRequest, start: int, end: int, fetch: _Fetch) -> None:
         """Look up the prompt's positions [start, end), and cache the result."""
         fingerprint = variant.model.fingerprint
-        after = variant.chain.hash_at(start) if start else ""
+        after = variant.chain.hash_at(start) if start else ""  # The chunk from which the catalog continues hashing.
         query = chunks_pb2.LookupRequest(
             fingerprint=fingerprint, tenant_salt=request.tenant_salt, after=after, start=start
         )
@@ -219,7 +235,8 @@ class ChunkLookup:
             self._in_flight -= 1
 
         entries = [from_proto(ChunkEntry, entry) for entry in response.entries]
-        # Cached chunks that the response omits have been evicted or have expired.
+        # Forget the chunks that the response omits, which may have been deleted. If chunks 2 to 5 were asked for and
+        # one entry came back, those are chunks 3 to 5.
         size = variant.chain.chunking.chunk_tokens
         omitted = variant.chain.chunks[start // size + len(entries) : end // size]
         self.cache.forget(fingerprint, (node.hash for node in omitted))
@@ -238,7 +255,10 @@ class ChunkLookup:
             await self._call(query, _RPC_TIMEOUT_S)
 
     async def _call(self, query: chunks_pb2.LookupRequest, timeout_s: float) -> chunks_pb2.LookupResponse | None:
-        """Return the response, or None after an error. Only quick UNAVAILABLE errors are retried."""
+        """Return the response, or None after an error. Only quick UNAVAILABLE errors are retried.
+
+        Each try also updates the state by which the catalog counts as hung or down.
+        """
         for delay_s in (*_RETRY_DELAYS_S, None):  # None stands for the last try.
             started_ms = now_ms()
             if self._unanswered_since_ms is None:
@@ -247,7 +267,7 @@ class ChunkLookup:
                 response: chunks_pb2.LookupResponse = await self._stub.Lookup(query, timeout=timeout_s)
             except grpc.aio.AioRpcError as error:
                 log.debug("chunk lookup failed", code=error.code().name, detail=error.details())
-                if now_ms() - started_ms >= _HANG_MS:
+                if now_ms() - started_ms >= _HANG_MS:  # A slow error leaves the catalog counted as not answering.
                     return None
                 self._unanswered_since_ms = None  # A quick error delays no request, so it counts as an answer.
                 if error.code() is not grpc.StatusCode.UNAVAILABLE:

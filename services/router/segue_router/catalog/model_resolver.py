@@ -2,6 +2,14 @@
 
 The planner calls `resolve` for every plan. The model names that workers register are resolved before their first
 request, and a resolved name is kept however long it is idle. Models therefore keep working during a catalog outage.
+
+A cached name is in one of three states, which `_Entry.models` gives:
+
+    known       a tuple of variants   Requests use it, even while the catalog is unavailable.
+    unknown     an empty tuple        The catalog has no such name. A request asks again after `_NEGATIVE_TTL_S`.
+    unresolved  None                  The catalog did not answer. Requests fail at once, and only `run` asks again.
+
+`run` refreshes the names in all three states.
 """
 
 from __future__ import annotations
@@ -74,7 +82,7 @@ class ModelResolver:
         """
         loop = asyncio.get_running_loop()
         entry = self._entries.get(name)
-        # After a failed fetch only `run` tries again, so that requests are refused at once even if the catalog hangs.
+        # An unresolved name does not expire, so that its requests are refused at once even if the catalog hangs.
         if entry is None or entry.is_expired(loop.time()):
             await self._fetch_shared(name)
             entry = self._entries.get(name)
@@ -144,10 +152,12 @@ class ModelResolver:
 
         if models is None:
             # Known variants outlast an outage. "Unknown" does not, because the name may have been registered since.
-            if previous is not None and previous.models:
+            was_known = previous is not None and bool(previous.models)
+            if was_known:
                 return
-            self._store(name, None, previous)
-            if previous is None or previous.models is not None:
+            self._store(name, models=None, previous=previous)
+            was_unresolved = previous is not None and previous.models is None
+            if not was_unresolved:
                 self.request_refresh()  # Switch `run` to its shorter retry interval.
             return
 
@@ -156,7 +166,7 @@ class ModelResolver:
             self._on_change()
 
     async def _ask_catalog(self, name: str) -> tuple[Model, ...] | None:
-        """Return the name's variants, which are none for an unknown name, or None if the catalog is unavailable."""
+        """Return the name's variants, an empty tuple for an unknown name, or None if the catalog is unavailable."""
         request = registration_pb2.ResolveNameRequest(name=name)
         try:
             response = await self._stub.ResolveName(request, timeout=_RPC_TIMEOUT_S)

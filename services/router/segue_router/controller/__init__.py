@@ -5,7 +5,7 @@ Start with `machine`, which has the theory, the transition table and `RouterMach
     events, effects   The machine's inputs and outputs.
     state             The machine's record of each request.
     config, fences    Its parameters, and its reasons to ignore an event.
-    output            The data plane, which relays an attempt's later tokens past the machine.
+    output            The delivered tokens. An attempt's later tokens are added there without passing the machine.
 
 The machine leaves each of these policies to a module of its own:
 

@@ -2,7 +2,10 @@
 
 `RouterMachine` keeps its backlog here: the requests that wait to start or resume, whether in the router's queue or in a
 worker's. A new request waits for the device time of the requests that are ahead of it, divided by this router's part of
-the workers.
+the workers. Both come from the `Demand` in each request's plan:
+
+    prefill_ms, decode_ms   The device time that the request's input and its expected output need.
+    workers, free_lanes     This router's share of the model's workers and of their free lanes. They may be fractions.
 
 Tenants are served side by side. So another tenant is ahead only with as much work as the new request's own tenant has
 waiting, plus one request. With equal tenant weights, requests of 1 s each and one worker:
@@ -70,7 +73,8 @@ class Backlog:
     def __init__(self, tenant_weights: dict[str, float]) -> None:
         self._tenant_weights = tenant_weights
         self._entries: dict[str, dict[str, dict[str, _Entry]]] = {}  # By model, tenant and request id.
-        # Most answers are far shorter than their limit. This is the average fraction of it that each tenant uses.
+        # By tenant, the average of real output over expected output. The expected output (`predicted_tokens`) is
+        # derived from the token limit, and most answers are far shorter. The fraction corrects `decode_ms` for that.
         self._output_fractions: LRUCache[str, float] = LRUCache(_MAX_TENANTS)
 
     def __len__(self) -> int:
@@ -121,13 +125,14 @@ class Backlog:
                 continue
             work = self._work(tenant, entries.values())
             served_ms = ms_per_tenant_weight * self._tenant_weights.get(tenant, 1.0)
-            served_fraction = served_ms / (work.total_ms or 1.0)
+            served_fraction = served_ms / (work.total_ms or 1.0)  # The `or` avoids a division by zero.
             fraction_ahead = min(1.0, served_fraction + 1 / len(entries))
             prefill_ms += fraction_ahead * work.prefill_ms
             decode_ms += fraction_ahead * work.decode_ms
             requests_ahead += fraction_ahead * len(entries)
 
-        # The requests that get a free lane decode beside this one, not before it.
+        # Every prefill that is ahead delays the new request. A decode delays it only if that request finds no free
+        # lane. With 10 requests ahead and 4 free lanes, 60% of their decode time counts.
         fraction_without_lane = max(0.0, 1 - demand.free_lanes / requests_ahead) if requests_ahead else 0.0
         device_ms = prefill_ms + fraction_without_lane * decode_ms
         return Wait(ms=device_ms / demand.workers, requests_ahead=requests_ahead)

@@ -20,7 +20,8 @@ class RouterConfig:
             then asked to reserve capacity for it.
         coverage_check_ms: How often a stream without a worker is planned again. The time that it may wait depends on
             the other workers, and so can change.
-        max_wakeups_per_slot: Queued requests that may try, one after another, to use the capacity for one request.
+        max_wakeups_per_slot: When capacity for one request is freed, queued requests are planned one after another
+            until one of them fits. This limits their number.
         retry_after_ms: Retry hint for a request that is refused because of overload or a lack of workers.
         tenant_weights: Pairs of a tenant and its tenant weight. Unlisted tenants have 1.
         max_candidates: Maximum number of a plan's candidates that are tried and recorded.

@@ -1,4 +1,11 @@
-"""Outputs of `RouterMachine`, with their decision records. `segue_router.interpreter` applies them in order."""
+"""Outputs of `RouterMachine`, with their decision records. `segue_router.interpreter` applies them in order.
+
+To "feed" an event is to pass it to the machine. A submission id numbers one arrival of a request, because request ids
+can repeat. A delivery is a message for the submitter: an attempt's first tokens, or the request's final outcome.
+
+`RouterEffect`, at the end, includes five effects from `routing.feedback`. They tell routing about each attempt's load,
+success and timings.
+"""
 
 from __future__ import annotations
 
@@ -108,11 +115,11 @@ class Decision:
     resumed_at: int  # Output tokens delivered before this plan.
     decided_ms: float  # On the router's monotonic clock.
     ranked: tuple[RankedCandidate, ...]
-    pruned: tuple[Pruned, ...]
+    pruned: tuple[Pruned, ...]  # The number of workers and candidates that routing rejected, by reason.
     attempts: tuple[AttemptRecord, ...]
     avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
     revision: int = 0  # Catalog revision of the chunk lookup, or 0 if only cached entries were used.
-    tiebreak: TieBreak = DEFAULT_TIEBREAK
+    tiebreak: TieBreak = DEFAULT_TIEBREAK  # How candidates with nearly equal scores were ordered.
     prefetch: bool = False  # Whether the request is the prefetch of a handover.
 
 
@@ -128,7 +135,7 @@ class PlanRequested:
         query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
         skip_fast_path: Rank all workers. The last plan took the fast path, which ranks only those that have the prefix
             on their device, and all of them have failed.
-        waited_for: Why the request was last queued.
+        waited_for: Why the request was queued, if it has just been woken. Otherwise None.
         reserve_if_declined: The request is starved, so the plan should name a worker that reserves capacity for it.
         suspect: Set if the prompt may have crashed a worker.
     """

@@ -1,6 +1,9 @@
 """Inputs of `RouterMachine`. The interpreter creates them from messages, timers, plans and lost connections.
 
 Any event may be late or duplicated. Each carries the ids that the machine needs to detect this and ignore it.
+
+`RouterEvent`, at the end, includes two events from `routing`. `WorkerUnavailable` reports a worker process that is
+lost or has left, and `LeavingWorkers` lists the draining and unresponsive ones.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ from segue_router.routing.plan import Plan
 class Submitted:
     """A request arrived.
 
-    Request ids can repeat, so `api.requests` numbers the submissions. Each `Deliver` echoes this `submission_id`.
+    The same request id can arrive again, so `api.requests` gives each arrival a new `submission_id`. The machine's
+    `Deliver` effects and some timers repeat that number, so that they cannot affect a later arrival.
     """
 
     submission: Submission

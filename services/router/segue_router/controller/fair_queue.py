@@ -26,9 +26,15 @@ Dequeuing has two steps, because under overload most dequeued requests still fin
 request tentatively, and the machine plans it. `commit` then charges its tenant, or `put_back` undoes the checkout.
 
 The size limit counts only the requests that would be ahead of a new request if the subqueues were served round robin.
-One tenant can therefore fill the queue without keeping others out, and the total stays below
-`max_size * (1 + ln max_size)`. A tenant's background work does not keep out its interactive requests, which can double
-that total.
+One tenant can therefore fill its subqueue without keeping others out. If "a" has 100 requests queued and "b" has 2:
+
+    a new request of a    is behind a's 100 and b's 2          102, which is refused at a `max_size` of 100
+    a new request of b    is behind b's 2 and 2 + 1 of a's       5
+
+The second subqueue can thus grow to about half of `max_size`, the third to a third, and so on. The total stays below
+`max_size * (1 + ln max_size)`.
+
+A tenant's background work does not count as ahead of its interactive requests, which can double that total.
 """
 
 from __future__ import annotations
@@ -69,7 +75,7 @@ class Precedence(IntEnum):
 
 
 WaitCondition = WaitReason | Process
-"""The key by which requests are dequeued: their `WaitReason` or, for an offer slot, the worker process."""
+"""The key by which requests are dequeued: their `WaitReason` or, for OFFER_SLOT, the worker's id and epoch."""
 
 SubqueueKey = tuple[str, str]
 """A model and a tenant."""
@@ -106,7 +112,7 @@ class Waiter:
 
     @property
     def condition(self) -> WaitCondition:
-        return self.process or self.reason
+        return self.reason if self.process is None else self.process
 
 
 @dataclass(slots=True)
@@ -161,7 +167,11 @@ class FairQueue:
         )
 
     def oldest(self, key: SubqueueKey) -> Waiter | None:
-        """Return the oldest of a subqueue's most urgent requests that wait for capacity, even if it is checked out."""
+        """Return the request of a subqueue that could count as starved, or None.
+
+        Among the requests that wait for capacity, it is the earliest arrival with the lowest `priority` value.
+        Checked-out requests are included, and prefetches are not.
+        """
         subqueue = self._subqueues.get(key)
         if subqueue is None:
             return None
@@ -180,9 +190,9 @@ class FairQueue:
         """Tentatively remove the next request that waits for `condition`. `commit` or `put_back` must follow.
 
         Args:
-            skip: The ids of requests that have just been tried and found no worker. The subqueue with the fewest of
-                them at its head goes first, whatever its virtual time. Otherwise one tenant's requests that fit nowhere
-                could use up all the tries.
+            skip: The ids of requests that have just been tried and found no worker. The subqueue with the fewest
+                skipped requests at its head goes first, and virtual time only breaks ties. The caller tries a limited
+                number of requests, and one tenant's requests that fit nowhere could otherwise use up all the tries.
 
         Returns:
             The request's entry, or None if no other request waits for `condition`.
@@ -231,8 +241,9 @@ class FairQueue:
         ahead_in_own = 0
         own = self._subqueues.get(waiter.subqueue)
         if own is not None:
-            # Only background work is told apart. If every priority were, ever more urgent requests would never meet
-            # the limit.
+            # Each list has its interactive entries first. So `bisect` counts the interactive ones for an interactive
+            # request, and all of them for background work. Finer priorities are ignored, because a tenant could
+            # otherwise evade the limit by making each request more urgent than the last.
             for waiters in own.waiters.values():
                 ahead_in_own += bisect(waiters, _is_background(waiter), key=_is_background)
 

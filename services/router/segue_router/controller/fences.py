@@ -1,6 +1,7 @@
 """The fences of the router's state machine: its reasons to ignore a late, duplicate or misdirected event.
 
 `segue.protocol.fences.Fence` counts the ignored events by these names. A "delta" here is any message with tokens.
+A submission is one arrival of a request at this router; the same request id can arrive again later.
 """
 
 from __future__ import annotations
@@ -23,5 +24,5 @@ class RouterFence(Enum):
     DUPLICATE_DELTA = "duplicate-delta"  # All its tokens have been delivered.
     OVERLAPPING_DELTA = "overlapping-delta"  # Some of its tokens have been delivered.
     DELTA_GAP = "delta-gap"  # Tokens before its first one are missing.
-    OVER_BUDGET = "over-budget"  # Its tokens would exceed `max_new_tokens`.
+    OVER_BUDGET = "over-budget"  # Its tokens would take the answer beyond `max_new_tokens`.
     USAGE_MISMATCH = "usage-mismatch"  # A result reports fewer tokens than were delivered. It still applies.

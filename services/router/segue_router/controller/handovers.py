@@ -1,7 +1,7 @@
 """Move a stream off a worker that is leaving, while that worker goes on streaming. This module does no I/O.
 
-A worker is *leaving* while it drains or is unresponsive. Each of its streams then gets a *handover*, in which the
-router first brings the stream's KV cache onto another worker, the *successor*. It does so with a prefetch: a request of
+A worker is leaving while it drains or is unresponsive. Each of its streams then gets a handover, in which the router
+first brings the stream's KV cache onto another worker, the successor. It does so with a prefetch: a request of
 the router's own, for one token after the stream's tokens so far. A prefetch is planned, queued and offered like any
 other request, so it works on every engine. Its token is discarded. For a stream of 1,000 tokens:
 
@@ -27,6 +27,14 @@ If something else happens before the switch:
     The stream is interrupted.           The prefetch is cancelled, and the stream resumes with the KV cache it loaded.
 
 This module chooses the streams and judges their progress. `RouterMachine` runs the prefetches and makes the switch.
+
+A stream and its prefetch are each a `RequestState`. A stream's `length` is its prompt plus its output so far, and its
+`moves` are the results of its earlier handovers. A prefetch's `phase` is WAITING in the router's queue, ACCEPTED while
+the successor loads the KV cache, and STREAMING once its token has arrived. A `Handover` has:
+
+    stream, prefetch  The client's request, and the current prefetch.
+    source            The stream's attempt on the leaving worker. `is_streaming` says whether that attempt still runs.
+    successor         The `Process` (worker id and epoch) on which the latest prefetch completed, or None.
 """
 
 from __future__ import annotations
@@ -49,9 +57,11 @@ from segue_router.routing.fleet import LeavingWorkers
 from segue_router.routing.plan import Plan
 
 MAX_HANDOVERS_PER_WORKER = 4
-"""A router runs at most this many handovers for each leaving worker, and in total this many for each staying worker.
+"""Limits a router's concurrent handovers in two ways:
 
-A router that has lost its own network sees no staying worker, and so starts none. Each successor has a limit too.
+- At most this many move streams off the same worker.
+- Their total is at most this many times the number of staying workers, which are those that take requests. A router
+  that has lost its own network sees no staying worker, and so starts no handover.
 """
 RETRY_MS = 1_000.0
 """The time after the end of a handover before it is tried again."""
@@ -67,7 +77,7 @@ MAX_BROKEN_PREFETCHES = 2
 """A stream stays where it is after this many of its prefetches broke off, because they may be crashing workers."""
 
 # A successor can start a stream "at once" if its predicted queue time is within either of these limits.
-_MAX_QUEUE_STEPS = 2
+_MAX_QUEUE_STEPS = 2  # In decode steps, each of which is taken to last the candidate's `first_token_ms`.
 _MAX_QUEUE_MS = 100.0
 
 _PREFETCH_SUFFIX = ".prefetch-"
@@ -149,7 +159,12 @@ class Handovers:
         return stream.handover
 
     def end(self, handover: Handover, now_ms: float, *, failed: bool = False) -> None:
-        """Forget a handover, and delay the next try."""
+        """Forget a handover, and delay the next try by `RETRY_MS`.
+
+        Args:
+            failed: No successor could be prepared. The delay then applies to all streams of the leaving worker.
+                Otherwise it applies only to this stream.
+        """
         del self._running[handover]
         stream = handover.stream
         stream.handover = None
@@ -157,8 +172,8 @@ class Handovers:
             stream.moves.retry_at_ms = now_ms + RETRY_MS
             return
 
-        # Any other stream of this worker would probably fail too, so the backoff applies to the whole worker. The
-        # stream itself only goes to the back of the order.
+        # Any other stream of this worker would probably fail too. The stream needs no delay of its own, but
+        # `begin_next` sorts by `retry_at_ms`, and so tries the other streams first.
         stream.moves.retry_at_ms = now_ms
         if handover.source.process in self.leaving:
             self._backoff_until_ms[handover.source.process] = now_ms + RETRY_MS
@@ -178,13 +193,14 @@ class Handovers:
         """Judge the plan of a handover's next prefetch.
 
         Returns:
-            The candidates with which the stream should switch now, or none if that prefetch should run.
+            An empty tuple if that prefetch should run. Otherwise the stream should switch now, and these are its
+            candidates: the successor, and then its present worker as a fallback unless that is unresponsive.
         """
         on_successor = [option for option in plan.ranked if option.candidate.process == handover.successor]
         if not on_successor or not handover.is_caught_up or handover.successor in self.leaving:
             return ()
         if handover.prefetch.plans_requested > 1:
-            return ()  # The prefetch has waited for capacity, so the successor may have evicted the KV cache.
+            return ()  # The prefetch was planned again after a wait, in which the successor may have evicted the cache.
 
         # A prefetch's plan ranks by the cost to other requests, but now a client is waiting.
         best = min(on_successor, key=lambda option: option.candidate.ttft_ms)
@@ -195,21 +211,25 @@ class Handovers:
         max_queue_ms = max(_MAX_QUEUE_MS, _MAX_QUEUE_STEPS * best.candidate.first_token_ms)
         if best.candidate.queue_ms > max_queue_ms:
             return ()
-        draining_fallback = Candidate(source.worker, source.epoch, source.fingerprint, Tier.NONE)
+        draining_fallback = Candidate(source.worker, source.epoch, source.fingerprint, tier=Tier.NONE)
         return best, RankedCandidate(draining_fallback)
 
     def _may_begin(self, stream: RequestState, process: Process, now_ms: float) -> bool:
-        if stream.handover is not None or stream.prefetch_for is not None:
+        """Return whether a request on the leaving worker `process` may begin a handover now."""
+        is_prefetch = stream.prefetch_for is not None
+        if stream.handover is not None or is_prefetch:
             return False
         # Before its first token, a request is better off finishing its prefill than starting a second one.
         if stream.phase is not Phase.STREAMING:
             return False
         if stream.moves.broken_prefetches >= MAX_BROKEN_PREFETCHES:
             return False
-        # A prompt that freezes workers would otherwise leave each of them before the loss is counted against it.
+        # A stream may leave only one unresponsive worker. A prompt that freezes workers would otherwise move from one
+        # to the next, each time before the worker counts as lost, and so would never be quarantined.
         if stream.moves.left_unresponsive_worker and process in self.leaving.unresponsive:
             return False
-        return stream.finish_reason() is None and now_ms >= stream.moves.retry_at_ms
+        is_unfinished = stream.finish_reason() is None
+        return is_unfinished and now_ms >= stream.moves.retry_at_ms
 
 
 def prefetch_request(handover: Handover, request_id: str, now_ms: float) -> GenerationRequest:
@@ -218,7 +238,7 @@ def prefetch_request(handover: Handover, request_id: str, now_ms: float) -> Gene
     return replace(
         request,
         request_id=request_id,
-        output_start=len(request.tokens),
+        output_start=len(request.tokens),  # The stream's output so far is part of the prefetch's prompt.
         max_new_tokens=1,
         sampling=Sampling(),
         stop_token_ids=(),

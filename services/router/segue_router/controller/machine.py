@@ -12,12 +12,14 @@ A request that meets no trouble goes straight through its phases:
     OFFERED    The plan's best remaining candidate has an offer.
     ACCEPTED   The worker has reserved KV cache, and is restoring or prefilling.
     STREAMING  The attempt's first tokens (its `Delta`) have arrived. Further tokens bypass the machine; see `output`.
-    WAITING    The request is in the fair queue, for one of the reasons in `fair_queue.WaitReason`.
-    DONE       The final delivery is sent and the request is forgotten.
+    WAITING    The request is in the router's only queue, which is fair among tenants. A `WaitReason` says why.
+    DONE       The request's final delivery (completed, error or cancelled) is sent, and the request is forgotten.
 
-However an attempt ends early, by a decline, a timeout, a preemption or the loss of its worker, the request goes on in
-one way, through `_retry`. It is offered to the plan's next candidate. If none is left, it waits in the queue if all
-were full, and is otherwise planned again with its delivered tokens appended (a resume).
+An attempt can end early by a decline, a timeout, a preemption or the loss of its worker. `_retry` handles all of these:
+
+1. If the plan has another candidate, that candidate gets an offer.
+2. Otherwise, if every candidate was full, the request waits in the queue.
+3. Otherwise the request is planned again, with its delivered tokens appended (a resume).
 
 An event is handled in three steps:
 
@@ -25,15 +27,31 @@ An event is handled in three steps:
 2. It is classified as a `Trigger`, and is likewise ignored if `TABLE` has no row for that in the request's phase.
 3. The action runs, and the resulting phase is checked against the row.
 
-The prefetches of `handovers` are requests too. They go through the same phases, but have no client to deliver to.
-The package's docstring lists the other policies that have modules of their own, and `state` describes a request's data.
+The machine also sheds overload, quarantines prompts that crash workers, and hands streams over from leaving workers.
+A handover's prefetches are requests too. They go through the same phases, but have no client to deliver to.
 
-Request ids can repeat, so each submission also has a submission id. Whatever workers and the network do, each
-submission gets:
+A submission is one arrival of a request at this router. A request id can arrive again, for example after an ingress
+has failed over, so each submission has a number of its own. Whatever workers and the network do, each submission gets:
 
 - exactly one final delivery, at the latest when a token misses its deadline;
 - consecutive tokens without gaps or repeats, from one attempt at a time;
 - all its tokens from variants with the same weights hash.
+
+Throughout, `state` is a `RequestState`. These parts of it decide most branches, and each section below adds its own:
+
+    delivered         The number of output tokens that the client has, including those of earlier submissions.
+    interrupted       A new attempt would resume a stream that was preempted, or has lost its worker or router.
+    finish_reason()   Not None if the delivered tokens complete the answer, even if the worker's result is missing.
+    attempts.active   The running attempt, or None. An attempt's `resumed_at` is `delivered` at the time of its offer.
+    attempts.last     The latest attempt, even if it has ended. It is None before the first offer.
+    plan.source       The `Plan` as the planner returned it. `plan.remaining` indexes the candidates not yet tried.
+    plan.records      The ended attempts of that plan that are not in a decision record yet.
+    failures          The count of failed attempts since the last token, and the workers that plans should rank last.
+    wait.checked_out  The request's queue entry after a wakeup, until the request is accepted, ends or queues again.
+    handover          Set on a client's stream while it is being moved.
+    prefetch_for      Set only on a prefetch. It is the handover to which the prefetch belongs.
+
+A `Process` is the pair of a worker id and an epoch.
 """
 
 from __future__ import annotations
@@ -186,11 +204,14 @@ TABLE = {(phase, trigger): frozenset(after) for trigger, before, after in _ROWS 
 PROGRESS_CHECK_MS = 10_000.0
 """How often the machine checks a stream for new tokens. It may notice a missed deadline this much too late."""
 MAX_HANDOVERS_PER_EVENT = 4
-"""Planning a long stream's prefetch takes about 5 ms of CPU, and a hundred workers can miss a heartbeat together."""
+"""Limits the handovers that one event begins, which would otherwise stall the router.
+
+Planning a long stream's prefetch takes about 5 ms of CPU, and a hundred workers can miss a heartbeat together.
+"""
 
 _PREFETCH_STOP_MS = 2_000.0  # A worker stops a prefetch after its current step, which can take over a second.
-_MAX_RETRY_AFTER_MS = 60_000  # The official clients ignore a longer one.
-_NO_SUBMISSION_ID = -1  # That of a prefetch, which no client has submitted.
+_MAX_RETRY_AFTER_MS = 60_000  # The official API clients ignore a longer Retry-After.
+_NO_SUBMISSION_ID = -1  # The submission id of a prefetch, which no client has submitted.
 
 
 class _FencedError(Exception):
@@ -228,7 +249,7 @@ class RouterMachine:
         self._backlog = Backlog(self._tenant_weights)
         self._quarantine = Quarantine()
         self._handovers = Handovers()
-        self._may_begin_handover = False  # Set when that is worth checking at the end of the event.
+        self._may_begin_handover = False  # Makes `handle` look for streams to move, at the end of the event.
 
         # The event that is being handled.
         self._event: RouterEvent | None = None
@@ -246,7 +267,7 @@ class RouterMachine:
         self._now = now_ms
         self._effects = []
         self._transitions = []
-        self._wake_rounds.renew_budget(now_ms)
+        self._wake_rounds.renew_budget(now_ms)  # The budget limits how often queued requests are planned in vain.
 
         try:  # noqa: SIM105 - `contextlib.suppress` would slow down every event.
             self._dispatch(event)
@@ -375,12 +396,15 @@ class RouterMachine:
             self._ignore_if(RouterFence.WRONG_EPOCH, attempt.candidate.epoch != epoch)
         return state, attempt
 
-    def _begin(self, state: RequestState, trigger: Trigger) -> None:
-        """Begin the transition for `trigger`, which `TABLE` must allow in the request's phase."""
-        self._ignore_if(RouterFence.WRONG_PHASE, not self._try_begin(state, trigger))
+    def _begin_transition(self, state: RequestState, trigger: Trigger) -> None:
+        """Begin the transition for `trigger`. The event is fenced unless `TABLE` allows it in the request's phase."""
+        self._ignore_if(RouterFence.WRONG_PHASE, not self._try_transition(state, trigger))
 
-    def _try_begin(self, state: RequestState, trigger: Trigger) -> bool:
-        """Like `_begin`, but return False instead of raising. `handle` later checks where the transition has led."""
+    def _try_transition(self, state: RequestState, trigger: Trigger) -> bool:
+        """Begin a transition and return True, or return False if `TABLE` has no row for it.
+
+        This only records the transition. The caller changes the phase, and `handle` checks the result at the end.
+        """
         if (state.phase, trigger) not in TABLE:
             return False
         self._transitions.append((state, state.phase, trigger))
@@ -424,9 +448,26 @@ class RouterMachine:
         self._request_plan(state, query_catalog=query_catalog)
 
     # --- Planning ---
+    #
+    # A plan has either ranked candidates or an obstacle, whose kind says why there is none:
+    #
+    #     NO_CAPACITY    Every worker is full.
+    #     NO_WORKER      No worker of the model is ready. The request may wait for `obstacle.max_wait_ms`.
+    #     REPLACED       Like NO_WORKER, but a rollout seems to have replaced the request's weights or tokenizer.
+    #     SUSPECT        The prompt may have crashed a worker, and no other worker can be put at risk now.
+    #     REFUSED        This router cannot plan the request, but another router may.
+    #     UNKNOWN_MODEL  The catalog does not know the model name.
+    #     TOO_LONG       The input is too long for every worker.
+    #
+    # For the last three, `kind.code` is the status of the client's error. For the others it is None.
 
     def _request_plan(self, state: RequestState, *, query_catalog: bool, skip_fast_path: bool = False) -> None:
-        """Ask the planner for a new plan, unless the request must end or must first wait for its prefetch to stop."""
+        """Ask the planner for a new plan, unless the request must end or must first wait for its prefetch to stop.
+
+        Args:
+            query_catalog: Look up the prompt's stored chunks in the catalog, instead of using only cached entries.
+            skip_fast_path: Rank all workers. The fast path ranks only those that have the prompt on their device.
+        """
         finish_reason = state.finish_reason()
         if finish_reason is not None:  # Only the worker's result was lost.
             self._complete(state, finish_reason)
@@ -455,7 +496,7 @@ class RouterMachine:
         state.plans_requested += 1
         state.phase = Phase.PLANNING
         waiter = state.wait.checked_out
-        clock = self._starvation.clock_of(state)
+        starvation = self._starvation.clock_of(state)
         self._effects.append(
             PlanRequested(
                 request_id=state.request_id,
@@ -466,7 +507,7 @@ class RouterMachine:
                 query_catalog=query_catalog,
                 skip_fast_path=skip_fast_path,
                 waited_for=waiter.reason if waiter else None,
-                reserve_if_declined=clock is not None and clock.needs_reservation,
+                reserve_if_declined=starvation is not None and starvation.needs_reservation,
                 suspect=self._describe_suspect(state),
             )
         )
@@ -485,7 +526,7 @@ class RouterMachine:
 
     def _on_ranked(self, state: RequestState, plan: Plan) -> None:
         """Act on a plan that has candidates."""
-        self._begin(state, Trigger.PLAN_RANKED)
+        self._begin_transition(state, Trigger.PLAN_RANKED)
         if not self._admit_or_shed(state, plan.demand):
             return
         if state.prefetch_for is not None and self._switch_if_ready(state.prefetch_for, plan):
@@ -504,7 +545,7 @@ class RouterMachine:
     def _on_obstacle(self, state: RequestState, obstacle: Obstacle, demand: Demand | None) -> None:
         """Act on a plan that has no candidate: end the request, or queue it if waiting may help."""
         final_delivery = self._final_delivery_for(state, obstacle)
-        self._begin(state, Trigger.PLAN_BLOCKED if final_delivery is None else Trigger.PLAN_IMPOSSIBLE)
+        self._begin_transition(state, Trigger.PLAN_BLOCKED if final_delivery is None else Trigger.PLAN_IMPOSSIBLE)
         if final_delivery is not None:
             self._end_request(state, final_delivery)
             return
@@ -524,7 +565,8 @@ class RouterMachine:
         """Return the delivery with which a request ends because of `obstacle`, or None if it should wait."""
         kind = obstacle.kind
 
-        # The answer has outgrown every worker. That is not certain after a loss, which may have hit the largest worker.
+        # An answer that has outgrown every worker ends as if it had reached its token limit. After a loss it waits
+        # instead, because the lost worker may have been the only one that is large enough, and may return.
         was_lost = state.interrupted and not state.attempts.preempted
         if kind is ObstacleKind.TOO_LONG and state.delivered and not was_lost:
             return _completion(state, FinishReason.LENGTH)
@@ -539,7 +581,7 @@ class RouterMachine:
             return replace(self._error(state, StatusCode.UNAVAILABLE, obstacle.detail), refused=True)
 
         # A stream that has begun was feasible once, so it waits until its deadline for a suitable worker.
-        if kind.code is None or state.delivered:
+        if kind.code is None or state.delivered > 0:
             return None
         return self._error(state, kind.code, obstacle.detail)
 
@@ -550,6 +592,7 @@ class RouterMachine:
         remaining_ms = state.wait.no_worker_since_ms + obstacle.max_wait_ms - self._now
 
         if remaining_ms > 0:
+            # How long a stream may wait depends on the other workers and can change, so it is checked periodically.
             timeout_ms = min(remaining_ms, self.config.coverage_check_ms) if state.delivered else remaining_ms
             self._enqueue(state, WaitReason.NO_WORKER, timeout_ms=timeout_ms)
         elif obstacle.kind is ObstacleKind.REPLACED:
@@ -565,7 +608,11 @@ class RouterMachine:
             self._fail(state, StatusCode.UNAVAILABLE, detail)
 
     def _admit_or_shed(self, state: RequestState, demand: Demand | None) -> bool:
-        """Add a planned request to the backlog. If it is new and would wait too long, fail it and return False."""
+        """Add a planned request to the backlog. If it is new and would wait too long, fail it and return False.
+
+        The backlog adds up the `demand`, or predicted device time, of the requests that wait to start or resume.
+        A request is `wait.admitted`, and is never shed, once a worker has accepted it or another part of its answer.
+        """
         request = state.request
         if demand is None:  # No worker serves the model, so there is nothing to predict from.
             return True
@@ -589,6 +636,11 @@ class RouterMachine:
         return True
 
     # --- Offers ---
+    #
+    # A worker may have only a few unanswered offers. Each occupies an offer slot in that worker's window (`_windows`).
+    # A request whose best worker has no free offer slot waits in the queue. Its wakeup reserves a slot for it.
+    #
+    # `plan.out_of_capacity` is True until an attempt of the plan fails for any reason other than overload.
 
     def _offer_next(self, state: RequestState) -> None:
         """Offer the request to its plan's best remaining candidate. If that is impossible, queue it or plan again."""
@@ -596,9 +648,10 @@ class RouterMachine:
         if state.prefetch_for is not None and self._end_prefetch_if_futile(state.prefetch_for):
             return
 
-        if plan.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in plan.records):
-            # The workers seem to be full, so do not wait for an offer slot. Such a wait ends in a new plan, and the
-            # request would go from one to the next. Requests that do so keep each other's offer windows full.
+        workers_seem_full = plan.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in plan.records)
+        if workers_seem_full:
+            # Skip the candidates that have no free offer slot. A wait for a slot ends in a new plan, so the request
+            # would be declined in plan after plan and never queue for capacity. Its offers would keep the windows full.
             plan.keep_candidates(lambda candidate: self._windows.can_offer(state.request_id, candidate.process))
 
         is_out_of_retries = state.failures.count >= self.config.max_attempts
@@ -628,7 +681,8 @@ class RouterMachine:
         self._windows.release_slot(state.request_id)
         self._windows.sent(attempt.process)
 
-        # Every worker is told if the request is starved, but only the plan's chosen one reserves capacity for it.
+        # A request has a starvation clock while it is its tenant's oldest one that waits for the model. If it is
+        # starved, every offer says for how long. Only the plan's `reserve_on` worker is asked to reserve capacity.
         reserve_if_declined = candidate.worker == state.plan.source.reserve_on
         starved_ms = 0
         clock = self._starvation.clock_of(state)
@@ -654,6 +708,7 @@ class RouterMachine:
             prompt_key=state.prompt_key,
         )
         self._effects += [
+            # Routing counts the offer as load at once, since the worker's heartbeats will show it only later.
             LoadAssumed(attempt.assignment, candidate, state.plan.source.prompt),
             SetTimer(attempt.offer_timer, self.config.offer_timeout_ms * state.failures.offer_timeout_factor),
             SendOffer(candidate.worker, offer, state.output),
@@ -670,10 +725,10 @@ class RouterMachine:
             raise
 
         if reply.accepted:
-            self._begin(state, Trigger.REPLY_ACCEPTED)
+            self._begin_transition(state, Trigger.REPLY_ACCEPTED)
             self._accept(state, attempt)
         else:
-            self._begin(state, Trigger.REPLY_DECLINED)
+            self._begin_transition(state, Trigger.REPLY_DECLINED)
             self._on_declined(state, attempt, reply)
 
     def _is_active(self, assignment: AssignmentId) -> bool:
@@ -682,6 +737,7 @@ class RouterMachine:
         return attempt is not None and attempt.assignment == assignment
 
     def _accept(self, state: RequestState, attempt: Attempt) -> None:
+        """Enter ACCEPTED: free the offer slot, and take the request out of the queue for good."""
         state.phase = Phase.ACCEPTED
         state.wait.admitted = True
         # Routing has had the prompt's hashes since the offer. Free them here, because a stream may run for minutes.
@@ -706,23 +762,26 @@ class RouterMachine:
 
     def _on_offer_timeout(self, event: OfferTimedOut) -> None:
         state, _ = self._request_running(event.assignment, sender=None)
-        self._begin(state, Trigger.OFFER_TIMEOUT)
+        self._begin_transition(state, Trigger.OFFER_TIMEOUT)
         state.failures.double_offer_timeout()
         # The worker is probably overloaded, so the timeout is treated like a decline for lack of capacity.
         self._retry(state, retries.WORKER_FULL, Outcome.TIMED_OUT, "offer not answered in time", cancel=True)
 
     # --- Tokens and deadlines ---
+    #
+    # A deadline limits the wait for one token, `deadline.token_index`. The machine sees only an attempt's first tokens,
+    # so a stream's timer is set early (`deadline.is_timer_early`), and `_on_deadline` then checks for progress.
 
     def _on_delta(self, event: DeltaReceived) -> None:
         delta = event.delta
         state, attempt = self._request_running(delta.assignment, sender=(event.worker, delta.epoch))
-        if state.output.rejects(delta, event):
+        if state.output.reject_unless_next(delta, event):
             return
-        self._begin(state, Trigger.DELTA)
+        self._begin_transition(state, Trigger.DELTA)
         if state.phase is Phase.OFFERED:
             self._accept(state, attempt)
 
-        # Bind the attempt, so that its further tokens bypass the machine.
+        # From now on, `state.output` accepts this attempt's further tokens directly, without events.
         state.phase = Phase.STREAMING
         state.output.tokens.extend(delta.tokens)
         state.output.bound_attempt = attempt.assignment.attempt
@@ -731,7 +790,7 @@ class RouterMachine:
         # The request is making progress, so its earlier troubles no longer count.
         state.failures.reset_after_progress()
         state.crashes.reset_after_progress()
-        state.moves.prepared_worker = ""
+        state.moves.prepared_worker = ""  # Later plans no longer prefer the successor of an earlier handover.
         self._quarantine.clear_suspect(state.prompt_key)
         self._backlog.discard(state.request)
 
@@ -767,7 +826,7 @@ class RouterMachine:
             deadline.is_timer_early = False
             self._effects.append(SetTimer(state.deadline_timer, max(0.0, deadline.at_ms - self._now)))
         else:
-            self._begin(state, Trigger.DEADLINE)
+            self._begin_transition(state, Trigger.DEADLINE)
             cause = f" while queued: {state.wait.obstacle.detail}" if state.wait.obstacle else ""
             self._cancel_any_attempt(state, Outcome.DEADLINE, "deadline reached")
             self._fail(state, StatusCode.DEADLINE_EXCEEDED, f"deadline passed{cause}")
@@ -786,45 +845,45 @@ class RouterMachine:
     def _on_result(self, event: ResultReceived) -> None:
         result = event.result
         state, attempt = self._request_running(result.assignment, sender=(event.worker, result.epoch))
-        delivered = state.delivered - attempt.resumed_at
-        missing_tokens = result.usage.generated_tokens - delivered
+        delivered_by_attempt = state.delivered - attempt.resumed_at
+        missing_tokens = result.usage.generated_tokens - delivered_by_attempt
 
         match result.status:
             case ResultStatus.COMPLETED if missing_tokens > 0:
-                self._begin(state, Trigger.RESULT_SHORT)
+                self._begin_transition(state, Trigger.RESULT_SHORT)
                 self._retry(state, retries.TOKENS_MISSING, Outcome.FAILED, f"{missing_tokens} tokens never arrived")
 
             case ResultStatus.COMPLETED:
-                self._begin(state, Trigger.RESULT_COMPLETED)
-                if result.usage.generated_tokens < delivered:
+                self._begin_transition(state, Trigger.RESULT_COMPLETED)
+                if result.usage.generated_tokens < delivered_by_attempt:
                     self.fence.count(RouterFence.USAGE_MISMATCH, event)
                 self._on_completed(state, attempt, result)
 
             case ResultStatus.INVALID:  # No other worker would run the request either.
-                self._begin(state, Trigger.RESULT_FAILED)
+                self._begin_transition(state, Trigger.RESULT_FAILED)
                 self._end_attempt(state, Outcome.FAILED, result.error)
                 error = self._error(state, StatusCode.INVALID_ARGUMENT, result.error)
                 self._end_request(state, replace(error, lost_images=result.lost_images))
 
             case ResultStatus.PREEMPTED:
-                self._begin(state, Trigger.RESULT_PREEMPTED)
+                self._begin_transition(state, Trigger.RESULT_PREEMPTED)
                 attempt.store_result(result)
                 state.attempts.preempted = True
-                if delivered:
-                    # Go to the back. Otherwise answers that preempt each other would always be older than a request
-                    # that has never run, which could then never count as starved.
+                if delivered_by_attempt:
+                    # Count as a new arrival. Otherwise answers that preempt each other would always be older than a
+                    # request that has never run. Only the oldest request can count as starved and get a reservation.
                     state.wait.arrival = next(self._arrivals)
                 self._retry(state, retries.PREEMPTED, Outcome.PREEMPTED, "preempted for another request")
 
             case ResultStatus.FAILED:
-                self._begin(state, Trigger.RESULT_FAILED)
+                self._begin_transition(state, Trigger.RESULT_FAILED)
                 attempt.store_result(result)
                 state.crashes.broke_off_on = attempt.process
                 self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=False))
                 self._retry(state, retries.WORKER_FAILED, Outcome.FAILED, result.error or "cancelled by the worker")
 
-            case _:
-                self._begin(state, Trigger.RESULT_CANCELLED)
+            case _:  # CANCELLED, or a status from a newer release.
+                self._begin_transition(state, Trigger.RESULT_CANCELLED)
                 attempt.store_result(result)
                 self._retry(state, retries.WORKER_FAILED, Outcome.CANCELLED, result.error or "cancelled by the worker")
 
@@ -833,7 +892,7 @@ class RouterMachine:
         if _was_predictable(state):
             self._effects.append(attempt.measurement())
         self._report_success(state, attempt)
-        self._end_attempt(state, Outcome.COMPLETED, "")
+        self._end_attempt(state, Outcome.COMPLETED, detail="")
         self._complete(state, result.finish_reason)
 
     def _report_success(self, state: RequestState, attempt: Attempt) -> None:
@@ -843,7 +902,7 @@ class RouterMachine:
 
     def _on_route_dropped(self, event: RouteDropped) -> None:
         state, _ = self._request_running(event.assignment, sender=(event.worker, event.epoch))
-        self._begin(state, Trigger.ROUTE_DROPPED)
+        self._begin_transition(state, Trigger.ROUTE_DROPPED)
         if state.phase is Phase.OFFERED:  # The worker never answered.
             rule = retries.WORKER_FAILED
         else:
@@ -861,7 +920,10 @@ class RouterMachine:
         decline: DeclineReason = DeclineReason.UNSPECIFIED,
         cancel: bool = False,
     ) -> None:
-        """End the active attempt with `_end_attempt`, and go on with the request as `rule` says."""
+        """End the active attempt with `_end_attempt`, and go on with the request.
+
+        `rule` says which candidates remain, whether the attempt counts as a failure, and whether its worker is avoided.
+        """
         attempt = _active_attempt(state)
         self._end_attempt(state, outcome, detail, decline=decline, cancel=cancel)
         state.prepare_retry(attempt, rule, detail)
@@ -897,9 +959,9 @@ class RouterMachine:
         # Account for the tokens that have bypassed the machine. They carry no usage, and a result may never come.
         if state.delivered > state.deadline.token_index and outcome is not Outcome.COMPLETED:
             self._renew_deadline(state)
-        delivered = state.delivered - attempt.resumed_at
-        if attempt.usage.generated_tokens < delivered:
-            attempt.usage = replace(attempt.usage, generated_tokens=delivered)
+        delivered_by_attempt = state.delivered - attempt.resumed_at
+        if attempt.usage.generated_tokens < delivered_by_attempt:
+            attempt.usage = replace(attempt.usage, generated_tokens=delivered_by_attempt)
         state.plan.records.append(attempt.record(outcome, decline, detail))
 
         if state.phase is Phase.OFFERED:
@@ -923,6 +985,15 @@ class RouterMachine:
             state.plan.records = []
 
     # --- The queue ---
+    #
+    # A woken request leaves the queue only tentatively, because under overload it often still finds no worker:
+    #
+    #     queued --_wake--> checked out --_leave_queue--> accepted or ended; its tenant is charged for it
+    #        ^                  |
+    #        +-----_enqueue-----+
+    #
+    # `_wake_rounds` wakes one request for each free capacity slot, which is room for one more request on a worker. If
+    # that request cannot use the capacity, `pass_slot_on` wakes the next one. Both call `_wake` synchronously.
 
     def _enqueue(
         self, state: RequestState, reason: WaitReason, *, process: Process | None = None, timeout_ms: float = math.inf
@@ -975,13 +1046,14 @@ class RouterMachine:
     def _wake(self, waiter: Waiter) -> None:
         """Plan a request again that has been checked out of the queue."""
         state = self._requests[waiter.request_id]
-        if not self._try_begin(state, Trigger.WOKEN):
+        if not self._try_transition(state, Trigger.WOKEN):
             raise ControllerBugError(state.phase.value, Trigger.WOKEN.value, "a queued request that does not wait")
         self._cancel_wait_timer(state)
         state.wait.checked_out = waiter
 
-        # The earlier lookup still serves, with two exceptions. A fast-path plan made none, and the lost worker of an
-        # interrupted stream may have stored the tokens that it has generated since.
+        # The cached result of the earlier catalog lookup still serves, with two exceptions:
+        # - A fast-path plan did not look up the whole prompt.
+        # - A stream that has waited for its prefetch to stop has generated tokens, which its worker may have stored.
         needs_lookup = state.plan.source.is_fast_path or waiter.reason is WaitReason.PREFETCH
         self._request_plan(state, query_catalog=needs_lookup)
 
@@ -1001,10 +1073,15 @@ class RouterMachine:
             state.wait.timer = None
 
     # --- Lost workers, and prompts that may have crashed them (see `quarantine`) ---
+    #
+    # `state.prompt_key` is the hash by which a crash report names a prompt (`named_prompts`). The first report makes
+    # the prompt a suspect, and the second quarantines it. A prompt is also quarantined if its request loses too many
+    # workers. A loss counts against a request if `crashes.broke_off_on` names that process, which means that the
+    # request's attempt was cut short there and no token has arrived since.
 
     def _on_worker_unavailable(self, event: WorkerUnavailable) -> None:
         process = (event.worker, event.epoch)
-        is_lost = event.loss is not Loss.RETIRED
+        is_lost = event.loss is not Loss.RETIRED  # A retired worker has closed its tunnels gracefully.
 
         # Find the prompts that may have crashed the worker, before any request is planned again.
         dangerous_prompts = set(event.named_prompts)
@@ -1028,7 +1105,7 @@ class RouterMachine:
         detail = f"worker {event.worker} became unavailable, reason: {event.loss.value}"
         for state in self._requests_on(process):
             # Retrying an earlier request of this list may have ended this one, if it is a prefetch.
-            if self.fence.stops(RouterFence.WRONG_PHASE, not self._try_begin(state, trigger), event):
+            if self.fence.stops(RouterFence.WRONG_PHASE, not self._try_transition(state, trigger), event):
                 continue
             rule = retries.PROMPT_MAY_CRASH if state.prompt_key in dangerous_prompts else retries.WORKER_FAILED
             # A worker that only missed heartbeats may still be computing, so send a cancel anyway.
@@ -1061,7 +1138,7 @@ class RouterMachine:
         detail = "its prompt may have crashed a worker"
         if state.prefetch_for is not None:
             self._cancel_handover(state.prefetch_for, detail)
-        elif self._try_begin(state, Trigger.SAME_PROMPT_CRASHED):
+        elif self._try_transition(state, Trigger.SAME_PROMPT_CRASHED):
             self._cancel_any_attempt(state, Outcome.CANCELLED, detail)
             self._record_decision(state)
             self._request_plan(state, query_catalog=True)
@@ -1078,9 +1155,17 @@ class RouterMachine:
         return Suspect(crashed_at_ms, may_wait=self._now + SUSPECT_RECHECK_MS <= crashes.suspect_wait_end_ms)
 
     # --- Handovers (see `handovers` for a worked example) ---
+    #
+    # 1. `_start_prefetch` loads the stream's KV cache onto a successor, while the stream runs on.
+    # 2. `_on_prefetch_ended` starts another prefetch, for the tokens that were generated meanwhile.
+    # 3. `_switch_if_ready` sees each prefetch's plan. Once the successor has caught up, the stream takes that plan.
+    #
+    # A `Handover` has the client's request (`stream`), its attempt on the leaving worker (`source`) and the current
+    # `prefetch`. `is_streaming` means that the source attempt still runs. `stream.moves` outlasts the handover.
 
     def _on_leaving_workers(self, leaving: LeavingWorkers) -> None:
-        for handover in self._handovers.set_leaving(leaving):
+        no_longer_needed = self._handovers.set_leaving(leaving)
+        for handover in no_longer_needed:
             self._cancel_handover(handover, "the stream's worker responds again")
         for handover in self._handovers.queued_too_long(self._now):
             self._cancel_handover(handover, "no worker has capacity")
@@ -1098,7 +1183,7 @@ class RouterMachine:
                     return
 
     def _movable(self, process: Process) -> Iterator[RequestState]:
-        """Yield a worker's requests, except those whose prompts run well there but may crash a successor."""
+        """Yield a worker's requests, except those with a suspect or quarantined prompt, which may crash a successor."""
         for state in self._requests_on(process):
             if self._quarantine.is_ordinary(state.prompt_key, self._now):
                 yield state
@@ -1152,6 +1237,7 @@ class RouterMachine:
                 self._start_prefetch(handover)
                 return
 
+        # The handover has failed if its stream is still on the leaving worker. Otherwise it has become unnecessary.
         self._handovers.end(handover, self._now, failed=handover.is_streaming)
         self._may_begin_handover = True
         stream = handover.stream
@@ -1167,7 +1253,7 @@ class RouterMachine:
         successor = ranked[0].candidate
         if not self._windows.can_offer(stream.request_id, successor.process):
             return False  # Waiting for an offer slot would stall the stream.
-        if not self._try_begin(stream, Trigger.HANDED_OVER):
+        if not self._try_transition(stream, Trigger.HANDED_OVER):
             raise ControllerBugError(stream.phase.value, Trigger.HANDED_OVER.value, "a switch without a running stream")
 
         # Stop the prefetch, and the stream's attempt on the leaving worker.
@@ -1198,7 +1284,7 @@ class RouterMachine:
         stream.moves.prepared_worker = prepared_worker(handover) or stream.moves.prepared_worker
 
         is_loading = handover.prefetch.phase is Phase.ACCEPTED
-        has_waited = stream.wait.checked_out is not None
+        has_waited = stream.wait.checked_out is not None  # The stream was just woken, and does not wait twice.
         if is_loading and not has_waited:
             self._send_cancel(_active_attempt(handover.prefetch))
             return True
@@ -1218,8 +1304,9 @@ class RouterMachine:
 
     def _on_cancelled(self, event: RequestCancelled) -> None:
         state = self._live_request(event.request_id)
+        # A cancel without a submission id comes from the Cancel RPC, and applies to any submission.
         self._ignore_if(RouterFence.OTHER_SUBMISSION, event.submission_id not in (None, state.submission_id))
-        self._begin(state, Trigger.CANCELLED)
+        self._begin_transition(state, Trigger.CANCELLED)
         self._cancel_any_attempt(state, Outcome.CANCELLED, "cancelled by the requester")
         self._end_request(state, CancelledDelivery(state.request_id, state.usage(), state.attempts.served()))
 
@@ -1260,6 +1347,7 @@ class RouterMachine:
             self._on_prefetch_ended(state.prefetch_for, completed=completed)
         else:
             self._effects.append(Deliver(state.submission_id, delivery))
+            # After a completed answer, a prefetch may be worth finishing for the conversation's next turn.
             if state.handover is not None and not (completed and prepares_next_turn(state.handover)):
                 self._cancel_handover(state.handover, "the stream has ended")
 

@@ -4,6 +4,9 @@ A worker answers offers one at a time, so an unlimited burst would time out and 
 sides. Each worker therefore has a window of a few slots, and an unanswered offer occupies one. When the window is full,
 further requests for that worker wait in the fair queue. When a slot opens, it is reserved for the next of them. That
 request is planned again, because another worker may have become the better choice in the meantime.
+
+Such a request waits in the queue under its worker's `Process`, the pair of worker id and epoch. Other requests wait
+under a `WaitReason`. `FairQueue.counts` has a key for each process or reason under which any request waits.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ class OfferWindows:
             del self._unanswered[process]
 
     def wake_next(self) -> Waiter | None:
-        """Check out a request whose worker has a free slot, and reserve that slot. Return None if there is none."""
+        """Dequeue a request whose worker has a free slot, and reserve that slot. Return None if there is none."""
         for condition in self._queue.counts:
             if isinstance(condition, tuple) and self._has_free_slot(condition):  # A tuple is a `Process`.
                 waiter = self._queue.checkout(condition)

@@ -1,11 +1,17 @@
-"""The router's data plane: the tokens that a request has delivered, and the fence that every further token passes.
+"""The tokens that a request has delivered to its client, and the check that every further token must pass.
 
-A worker sends an attempt's first tokens as a `Delta`, which is an event for `RouterMachine`. The machine then binds the
-attempt to the request's `Output`, until it ends the attempt. Later tokens arrive as `TokenRun` messages, which are too
-many to be events. The interpreter calls `Output.relay` for each run, and forwards the accepted runs to the client.
+A worker sends an attempt's tokens in two kinds of message:
 
-The machine and the interpreter run on one thread and neither waits. An attempt that has ended therefore adds no token,
-and a resume starts from exactly the tokens that were forwarded.
+1. The first tokens arrive as a `Delta`, which is an event for `RouterMachine`. The machine appends them to the
+   request's `Output` and sets `bound_attempt`, which it resets when the attempt ends.
+2. Later tokens arrive as `TokenRun` messages, which are too many to be events. The code that reads the attempt's route
+   calls `Output.relay` for each run, and forwards the accepted runs to the client.
+
+Both happen on one thread, and neither awaits. An attempt that has ended therefore adds no token, and a resume starts
+from exactly the tokens that were forwarded.
+
+A submission is one arrival of a request at this router. It may continue an answer whose first tokens were delivered
+earlier, for example by a router that has since been lost. `Output.start` counts those tokens.
 """
 
 from __future__ import annotations
@@ -26,7 +32,9 @@ class Tokens(Protocol):
     """A `Delta` or a `TokenRun`, as a dataclass or as a protobuf message."""
 
     @property
-    def index(self) -> int: ...
+    def index(self) -> int:
+        """The position of the first token in the whole answer."""
+        ...
 
     @property
     def tokens(self) -> Sequence[int]: ...
@@ -39,8 +47,8 @@ class Tokens(Protocol):
 class Output:
     """The output of one submission, across its attempts."""
 
-    fence: Fence
-    submission_id: int  # See `events.Submitted`.
+    fence: Fence  # Counts the rejected messages by reason.
+    submission_id: int  # The router's number for the submission. Unlike a request id, it is never reused.
     start: int  # The number of output tokens that earlier submissions of the request delivered.
     max_new_tokens: int  # The limit for `tokens`.
     tokens: array[int] = field(default_factory=lambda: array("I"))  # Delivered by this router, at 4 bytes each.
@@ -52,28 +60,32 @@ class Output:
         return self.start + len(self.tokens)
 
     @property
-    def budget(self) -> int:
-        """Tokens that may still be generated."""
+    def remaining_tokens(self) -> int:
+        """The number of tokens that may still be generated."""
         return self.max_new_tokens - len(self.tokens)
 
     def relay(self, attempt: int, run: Tokens) -> bool:
         """Append a run from the route of `attempt`. If this returns True, the caller must forward the run at once."""
         if self.fence.stops(RouterFence.STALE_ATTEMPT, attempt != self.bound_attempt, run):
             return False
-        if self.rejects(run, event=run):
+        if self.reject_unless_next(run, event=run):
             return False
         self.tokens.extend(run.tokens[:])  # A protobuf field is sliced faster than it is iterated.
         return True
 
-    def rejects(self, new: Tokens, event: object) -> bool:
-        """Return whether `new` is anything but exactly the next tokens, and count `event` as fenced if so."""
+    def reject_unless_next(self, new: Tokens, event: object) -> bool:
+        """Return False if `new` has exactly the next tokens. Otherwise count `event` as fenced, and return True.
+
+        If the client has tokens 0 to 9, then tokens 10 to 12 are the next ones. Tokens 7 to 9 are a duplicate, 9 to 11
+        overlap, and 11 to 13 leave a gap.
+        """
         count = len(new.tokens)
         overlap = self.next_index - new.index  # Positive if the client has some of them, and negative after a gap.
-        stops = self.fence.stops
+        stops = self.fence.stops  # It returns its condition, and counts the event if that is True.
         return (
             stops(RouterFence.MALFORMED_DELTA, count == 0 or len(new.logprobs) not in (0, count), event)
             or stops(RouterFence.DUPLICATE_DELTA, overlap >= count > 0, event)
             or stops(RouterFence.OVERLAPPING_DELTA, 0 < overlap < count, event)
             or stops(RouterFence.DELTA_GAP, overlap < 0, event)
-            or stops(RouterFence.OVER_BUDGET, count > self.budget, event)
+            or stops(RouterFence.OVER_BUDGET, count > self.remaining_tokens, event)
         )

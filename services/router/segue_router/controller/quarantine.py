@@ -11,8 +11,9 @@ so all routers apply the same rules without talking to each other. A loss withou
         +------------------------- 10 min -------------------------+
 
 - An ordinary request resumes at once.
-- A *suspect* goes to the newest worker, which runs one suspect at a time until its first token. It waits, for at most
-  half its deadline, while that would risk the only worker that survived the crash (see `routing.suspects`).
+- A suspect goes to the newest worker, which runs one suspect at a time until its first token. If the only suitable
+  worker is one that survived the crash, the suspect waits for another, for at most half of the time to its deadline
+  (see `routing.suspects`).
 - A quarantined prompt is refused.
 
 No report names a prompt that crashes a later decode step or gets the whole worker killed. For such prompts,
@@ -48,7 +49,7 @@ def prompt_key(request: GenerationRequest) -> int:
         encoded = text.encode()
         hasher.update(len(encoded).to_bytes(4, "little") + encoded)
     hasher.update(prompt.data)
-    return int.from_bytes(hasher.digest(8), "little") or 1
+    return int.from_bytes(hasher.digest(8), "little") or 1  # In an offer, 0 means that no key is set.
 
 
 @dataclass(slots=True)
@@ -56,8 +57,8 @@ class CrashHistory:
     """The worker crashes that one request may have caused.
 
     Attributes:
-        broke_off_on: The process on which an attempt has failed or lost its route since the last token. If that process
-            is lost, the loss counts against the request.
+        broke_off_on: The process (worker id and epoch) on which an attempt has failed or lost its route since the last
+            token. If that process is lost, the loss counts against the request. `RouterMachine` sets and checks it.
         lost_processes: The losses that count. They are forgotten once the request has generated `CRASH_RESET_TOKENS`
             without another loss, because a long answer can lose workers by chance.
         delivered_at_last_loss: The number of output tokens at the latest loss.

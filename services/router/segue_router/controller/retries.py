@@ -45,7 +45,9 @@ class RetryRule:
 
 
 WORKER_FAILED = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=True, avoid_worker=True)
+"""The worker has failed the attempt, has been lost, or cannot run the request."""
 WORKER_FULL = replace(WORKER_FAILED, counts_as_failure=False, out_of_capacity=True)
+"""The worker has no capacity, or did not answer the offer in time."""
 PROMPT_MAY_CRASH = replace(WORKER_FAILED, next_offer=NextOffer.NEW_PLAN)
 """The worker is lost, and the prompt may be the cause. A new plan applies the rules of `quarantine`."""
 ROUTE_BROKE = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=True)
@@ -53,7 +55,7 @@ ROUTE_BROKE = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=Tru
 TOKENS_MISSING = RetryRule(next_offer=NextOffer.NEXT_CANDIDATE, counts_as_failure=True)
 """The worker has completed the answer, but some of its tokens never arrived."""
 PREEMPTED = RetryRule(next_offer=NextOffer.NEW_PLAN, counts_as_failure=False)
-"""The old plan is as old as the attempt, and so is out of date even if no token was delivered."""
+"""The worker needs the capacity for another request. The plan is out of date even if no token was delivered."""
 
 
 def rule_for_decline(reason: DeclineReason, *, attempt: int, is_worker_avoided: bool, is_repeat: bool) -> RetryRule:
@@ -70,8 +72,8 @@ def rule_for_decline(reason: DeclineReason, *, attempt: int, is_worker_avoided: 
             return WORKER_FULL
 
         case DeclineReason.QUEUE_LONGER:
-            # The reply corrects the router's estimate of the worker's queue. If a later plan underestimates that queue
-            # again, it is growing fast, and the worker counts as full.
+            # The worker's queue is longer than the plan predicted. The reply corrects the router's estimate, so a new
+            # plan may help. If the same worker declines again, its queue is growing fast, and it counts as full.
             return replace(WORKER_FULL, out_of_capacity=is_worker_avoided)
 
         case DeclineReason.PREFIX_GONE:
@@ -80,15 +82,16 @@ def rule_for_decline(reason: DeclineReason, *, attempt: int, is_worker_avoided: 
             return RetryRule(next_offer=NextOffer.NEXT_CANDIDATE, counts_as_failure=not is_repeat)
 
         case DeclineReason.DUPLICATE:
-            # An earlier submission of the request has used this attempt number on the worker, and after a long wait
-            # many higher ones too. Doubling the number passes them in a few offers.
+            # The worker has seen this attempt number or a higher one, from an earlier submission of the same request
+            # id. That submission may have made many attempts, and doubling the number passes them in a few offers.
             may_double = attempt < _MAX_DOUBLED_ATTEMPT
             return RetryRule(
                 next_offer=NextOffer.SAME_CANDIDATE, counts_as_failure=not may_double, double_attempt_number=may_double
             )
 
         case DeclineReason.UNKNOWN_FIELD:
-            # In a rollout, any number of workers may be too old for the request. Only a worker's second decline counts.
+            # The worker's release does not know a field of the offer. In a rollout, that can be true of many workers,
+            # so only a second decline from the same worker counts as a failure.
             return replace(WORKER_FAILED, counts_as_failure=is_worker_avoided)
 
         case _:
@@ -118,7 +121,7 @@ class Failures:
             self.avoid += (worker,)
 
     def double_offer_timeout(self) -> None:
-        """Back off after a timeout. Otherwise a worker that is slower than it would only ever see cancelled offers."""
+        """Allow the next offer more time. Otherwise every offer to a slow worker would be cancelled unanswered."""
         self.offer_timeout_factor = min(2 * self.offer_timeout_factor, _MAX_OFFER_TIMEOUT_FACTOR)
 
     def reset_after_progress(self) -> None:

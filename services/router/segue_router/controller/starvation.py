@@ -10,6 +10,8 @@ waits for capacity in each subqueue of the fair queue, which is one tenant's req
     3 s   The request is offered again every second, which renews the reservation.
 
 The clock stops when the request is accepted, ends or waits for another reason, or when a more urgent request queues.
+
+"Oldest" means the earliest arrival among the most urgent requests. A handover's prefetch never counts.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from segue_router.controller.effects import CancelTimer, SetTimer, TimerId, Time
 from segue_router.controller.fair_queue import FairQueue, SubqueueKey, WaitReason
 from segue_router.controller.state import RequestState
 
-_RENEWAL_INTERVAL_MS = 1_000.0  # Each offer carries the whole prompt. A reservation lasts three times this long.
+_RENEWAL_INTERVAL_MS = 1_000.0  # A reservation lasts three times this long. Each renewal resends the whole prompt.
 
 
 @dataclass(slots=True)
@@ -49,7 +51,7 @@ class StarvationClocks:
     Args:
         queue: The machine's queue.
         requests: The machine's requests by id.
-        starved_ms: See `RouterConfig`.
+        starved_ms: How long a request must be the oldest before it counts as starved.
     """
 
     def __init__(self, queue: FairQueue, requests: Mapping[str, RequestState], starved_ms: float) -> None:
@@ -69,11 +71,11 @@ class StarvationClocks:
     def on_queued(self, state: RequestState, reason: WaitReason, now_ms: float) -> list[SetTimer | CancelTimer]:
         """Update the subqueue's clock after a request has joined the queue or returned to it."""
         clock = self._clocks.get(state.subqueue)
-        if clock is None:
+        if clock is None:  # The request may be the first that waits for capacity.
             may_change = True
-        elif clock.state is state:
+        elif clock.state is state:  # It keeps its clock only while it waits for capacity.
             may_change = reason is not WaitReason.CAPACITY
-        else:
+        else:  # It takes the clock from another request only if it is more urgent, which is a lower value.
             may_change = state.request.priority < clock.state.request.priority
         return self._move_to_oldest(state.subqueue, now_ms) if may_change else []
 

@@ -11,8 +11,15 @@
     crashes     CrashHistory     The lost workers that the request may have crashed.
     moves       HandoverHistory  The results of its past handovers.
 
-Times are milliseconds on the router's monotonic clock. A token index counts output tokens only, from 0, including any
-that another router delivered.
+A submission is one arrival of a request at this router. If it continues an answer, such as one that another router
+began, its `request.tokens` end with the earlier output:
+
+    |           request.tokens           | output.tokens |
+    | prompt            | earlier output | new output    |
+                        ^ request.output_start
+
+A token index counts output tokens only, from 0, including the earlier output. Times are milliseconds on the router's
+monotonic clock.
 """
 
 from __future__ import annotations
@@ -88,14 +95,14 @@ class Attempt:
     """One offer of a request to a worker, and the progress made on it."""
 
     assignment: AssignmentId
-    choice: int  # The index of `candidate` in `CurrentPlan.ranked`.
+    choice: int  # The index of `candidate` in `CurrentPlan.ranked`. It is unrelated to the client's `n` choices.
     candidate: Candidate
     offered_ms: float
     resumed_at: int  # The index of its first token.
     ttft_ms: float | None = None  # From the offer to the first token, once that has arrived.
     success_reported: bool = False  # Whether routing has been told that the worker ran it well.
-    usage: Usage = NO_USAGE  # The latest that the worker has reported, like `timings`.
-    timings: Timings = NO_TIMINGS
+    usage: Usage = NO_USAGE  # The worker's latest report of its token counts.
+    timings: Timings = NO_TIMINGS  # The worker's latest report of its measured times.
 
     @property
     def process(self) -> Process:
@@ -146,13 +153,17 @@ class Attempt:
         round_trip_ms = 0.0 if self.ttft_ms is None else max(0.0, self.ttft_ms - self.timings.ttft_ms)
         timings = replace(self.timings, first_token_ms=self.timings.first_token_ms + round_trip_ms)
 
-        # A worker can reuse more than it advertises, which must not make its prefill look faster.
+        # Use the number of tokens that were really prefilled, if the worker has reported it. A worker can reuse more
+        # than the plan assumed, and its prefill would then look faster than it is.
         computed_tokens = self.usage.computed_tokens or self.candidate.compute_tokens
         return AttemptMeasured(self.assignment, replace(self.candidate, compute_tokens=computed_tokens), timings)
 
 
 def _tier_used(planned: Tier, usage: Usage) -> Tier:
-    """Return the farthest tier that supplied cached tokens. A planned restore may fail, fall back or be unnecessary."""
+    """Return the slowest tier that supplied cached tokens. Tiers compare in the order from the device to S3.
+
+    It can differ from the `planned` tier, because a restore may fail, fall back to another tier or be unnecessary.
+    """
     if not usage.cached_tokens:
         return Tier.NONE
     on_device = Tier.INFLIGHT if planned is Tier.INFLIGHT else Tier.GPU
@@ -168,7 +179,7 @@ class Attempts:
     active: Attempt | None = None  # Set exactly in the phases OFFERED, ACCEPTED and STREAMING.
     last: Attempt | None = None  # The most recent attempt, even if it has ended.
     first_streamed: Attempt | None = None  # The first attempt that delivered tokens.
-    first_usage: Usage | None = None  # The cache hits that the client is told, which are those of `first_streamed`.
+    first_usage: Usage | None = None  # The usage of `first_streamed`, whose cache hits the client is told.
     workers: tuple[str, ...] = ()  # The workers that have delivered tokens, in order.
     preempted: bool = False  # Whether a worker has preempted the request since its last token.
 
@@ -231,7 +242,10 @@ class CurrentPlan:
         self.remaining = [index for index in self.remaining if should_keep(self.ranked[index].candidate)]
 
     def advance(self, ended: Attempt, rule: RetryRule) -> None:
-        """Update the remaining candidates after an attempt that has ended under `rule`."""
+        """Update the remaining candidates after an attempt that has ended early.
+
+        The `rule` says whether the cause was overload (`out_of_capacity`), and where the next offer goes.
+        """
         if not rule.out_of_capacity:
             self.out_of_capacity = False
         match rule.next_offer:
@@ -242,7 +256,7 @@ class CurrentPlan:
             case NextOffer.OTHER_WORKER:
                 self.keep_candidates(lambda candidate: candidate.worker != ended.candidate.worker)
             case NextOffer.NEW_PLAN:
-                self.remaining = []
+                self.remaining = []  # The machine asks for a new plan when no candidate is left.
 
 
 @dataclass(slots=True)
@@ -250,8 +264,11 @@ class QueueWait:
     """A request's place in the fair queue, and the state of its current wait."""
 
     arrival: int  # A sequence number, which orders the requests of a tenant.
-    admitted: bool  # Whether a worker has accepted it, or another choice or slice of it. It is then never shed.
-    checked_out: Waiter | None = None  # Its entry, from its wakeup until it is accepted or returns to the queue.
+    # Whether a worker has accepted the request, or another slice or choice of the same client request. It is then never
+    # refused because of overload.
+    admitted: bool
+    # The request's queue entry while it is being tried after a wakeup, until it is accepted, ends or queues again.
+    checked_out: Waiter | None = None
     timer: TimerId | None = None  # Set while a timer limits the wait.
     obstacle: Obstacle | None = None  # Why its latest plan had no candidate.
     no_worker_since_ms: float | None = None  # Set while no ready worker can run it.
@@ -279,8 +296,9 @@ class HandoverHistory:
     """The results of a stream's past handovers."""
 
     retry_at_ms: float = 0.0  # The earliest time for its next handover.
-    prepared_worker: str = ""  # The successor that has its KV cache. Plans prefer it until the stream's next token.
-    broken_prefetches: int = 0  # Prefetches that broke off, and so may have crashed their workers.
+    # The successor that has the stream's KV cache, or "" if there is none. Plans prefer it until a new attempt streams.
+    prepared_worker: str = ""
+    broken_prefetches: int = 0  # Prefetches that failed or lost their worker, which they may have crashed.
     has_switched: bool = False  # Whether any handover has succeeded.
     left_unresponsive_worker: bool = False  # Whether one of those moved it off an unresponsive worker.
 
@@ -291,7 +309,7 @@ class RequestState:
 
     request: GenerationRequest  # As submitted. `attempt_request` adds the output since then.
     submitted_ms: float
-    prompt_key: int  # See `quarantine.prompt_key`. A prefetch has that of its stream.
+    prompt_key: int  # The hash by which crash reports name the prompt. A prefetch has that of its stream.
     output: Output
     deadline: Deadline
     attempts: Attempts
@@ -349,10 +367,11 @@ class RequestState:
     def finish_reason(self) -> FinishReason | None:
         """Return why the answer is complete if all its tokens are delivered, even without the worker's result."""
         if self.delivered:
+            # Until this router has delivered a token, the last one is at the end of the submitted input.
             last_token = (self.output.tokens or self.request.tokens)[-1]
             if last_token in self.request.stop_token_ids:
                 return FinishReason.STOP
-        return FinishReason.LENGTH if self.output.budget <= 0 else None
+        return FinishReason.LENGTH if self.output.remaining_tokens <= 0 else None
 
     def adopt_plan(self, plan: Plan, max_candidates: int, now_ms: float) -> None:
         """Offer the request to this plan's candidates from now on."""
@@ -386,19 +405,21 @@ class RequestState:
     def prepare_retry(self, ended: Attempt, rule: RetryRule, detail: str) -> None:
         """Apply `rule` after an attempt has ended without completing the answer."""
         if self.delivered > ended.resumed_at:
-            # The input has grown since the plan was made.
+            # The attempt has delivered tokens, so the input has grown and the plan is out of date.
             rule = replace(rule, next_offer=NextOffer.NEW_PLAN, out_of_capacity=False)
         self.plan.advance(ended, rule)
         self.failures.record(rule, ended.candidate.worker, detail)
         if rule.double_attempt_number:
-            self.attempts.last_number = 2 * self.attempts.last_number - 1  # `begin_attempt` adds 1.
+            # The worker knows this number from an earlier submission, so skip ahead. `begin_attempt` adds 1, and
+            # attempt 5 is thus followed by attempt 10.
+            self.attempts.last_number = 2 * self.attempts.last_number - 1
 
     def attempt_request(self, now_ms: float) -> GenerationRequest:
         """Build the request for a new attempt: delivered tokens are appended, and `max_new_tokens` is reduced."""
         return replace(
             self.request,
             tokens=self.request.tokens + self.output.tokens,
-            max_new_tokens=self.output.budget,
+            max_new_tokens=self.output.remaining_tokens,
             deadline_ms=max(1, math.ceil(self.deadline.at_ms - now_ms)),
             age_ms=self.request.age_ms + math.ceil(now_ms - self.submitted_ms),
             interrupted=self.interrupted,
@@ -406,7 +427,14 @@ class RequestState:
         )
 
     def queue_entry(self, reason: WaitReason, process: Process | None) -> Waiter:
-        """Build the request's entry for the fair queue. A tenant is not charged for the router's own prefetches."""
+        """Build the request's entry for the fair queue.
+
+        Its cost, which counts against the tenant's fair share, is the input plus the expected output, in tokens.
+        A tenant is not charged for the router's own prefetches.
+
+        Args:
+            process: The worker process, if the request waits until that process has fewer unanswered offers.
+        """
         request = self.request
         goes_first = self.interrupted and not request.is_background
         return Waiter(

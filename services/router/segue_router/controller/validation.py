@@ -1,4 +1,8 @@
-"""The checks that `RouterMachine` applies to each submission before it creates a request."""
+"""The checks that `RouterMachine` applies to each submission before it creates a request.
+
+A submission is a request as an ingress sends it. If it continues an answer, it also has the number of output tokens
+that the client has (`delivered`), and the attempt number after which numbering continues (`last_attempt`).
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,7 @@ def find_problem(submission: Submission) -> str | None:
     if submission.last_attempt > _MAX_LAST_ATTEMPT:
         return f"last_attempt {submission.last_attempt} is too large: use at most {_MAX_LAST_ATTEMPT}"
 
+    # `output_start` is the prompt's length, and the sampling parameter is the number of values for each token.
     prompt_logprobs = request.output_start * request.sampling.prompt_logprobs
     if prompt_logprobs > MAX_PROMPT_LOGPROBS:
         return (

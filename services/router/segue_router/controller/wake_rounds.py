@@ -12,6 +12,9 @@ A request fails at most once in a round, and `max_wakeups_per_slot` requests may
 Workers with free lanes but no free KV cache would make every heartbeat plan much of the queue in vain. Failed wakeups
 therefore have a budget, `MAX_FAILED_WAKEUPS` in each `BUDGET_WINDOW_MS`. Once it is spent, a round wakes only one
 request, and the acceptance of that request starts the next round.
+
+To wake a request, this module takes it out of the queue tentatively (`FairQueue.checkout`). The machine later reports
+what became of it, through `on_requeued`, `on_accepted`, `on_left_queue` and `pass_slot_on`.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ class WakeRounds:
 
     Args:
         queue: The machine's queue.
-        max_wakeups_per_slot: See `RouterConfig`.
+        max_wakeups_per_slot: How many requests may try one slot, one after another.
         wake: Plans a request that this class has checked out of `queue`. It may call back into this class.
     """
 
@@ -50,7 +53,11 @@ class WakeRounds:
             self._window_end_ms = now_ms + BUDGET_WINDOW_MS
 
     def start(self, slots: int = 1, min_wakeups: int = 1) -> None:
-        """Start a round for `slots` free slots. It may make `min_wakeups` wakeups even if the budget is spent."""
+        """Start a round for `slots` free slots. It may make `min_wakeups` wakeups even if the budget is spent.
+
+        The rest of the budget is divided among the slots. With 30 wakeups left and 3 slots, up to 10 requests may try
+        each slot.
+        """
         self._tried_this_round = set()
         wakeups = max(min_wakeups, MAX_FAILED_WAKEUPS - self._failed_wakeups)
         slots = min(slots, self._queue.counts[WaitReason.CAPACITY], wakeups)
@@ -58,9 +65,9 @@ class WakeRounds:
             self._wake_next(min(self._max_wakeups_per_slot, wakeups // slots))
 
     def start_for_new_request(self) -> None:
-        """Start a round because a request for which a worker has capacity has had to queue behind others."""
-        # If only a few requests are ahead, try them all. Otherwise they could hold up every new request, although they
-        # fit nowhere, until the budget is renewed.
+        """Start a round because a new request had to queue behind others, although its plan found free capacity."""
+        # If only a few requests are queued, try them all even if the budget is spent. A few that fit nowhere could
+        # otherwise hold up every new request until the budget is renewed.
         queued = self._queue.counts[WaitReason.CAPACITY]
         self.start(min_wakeups=queued if queued <= self._max_wakeups_per_slot else 1)
 

@@ -36,10 +36,10 @@ class DecisionRecorder:
         self._writer.add(decision)
 
         last = decision.attempts[-1]
-        chosen = decision.ranked[last.choice].candidate
+        chosen = decision.ranked[last.choice].candidate  # The candidate that got the last offer.
         optional_fields = {}
-        # The quarantine never refuses a tenant that varies its prompt or disconnects early. If such a tenant crashes
-        # workers, this field is the only way to find it.
+        # Log the owner if the request may have crashed a worker. The quarantine does not catch a tenant that varies
+        # its prompt or disconnects early, so this field is the only way to find such a tenant.
         if tenant_salt and any(record.outcome in _POSSIBLE_CRASHES for record in decision.attempts):
             optional_fields["owner"] = tenancy.owner(tenant_salt)
         if last.detail:

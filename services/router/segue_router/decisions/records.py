@@ -1,5 +1,8 @@
 """Convert a routing decision to the `DecisionRecord` message that the catalog stores.
 
+A decision is one plan, with its `ranked` candidates, and the attempts made from it. An attempt's `choice` is the index
+of its candidate in `ranked`. The record's `worker` and `fingerprint` are those of the last attempt.
+
 A record never contains tokens, the tenant's name or the tenant's salt.
 """
 
@@ -29,7 +32,8 @@ _OUTCOMES: dict[Outcome, decisions_pb2.AttemptOutcome] = {
 def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2.DecisionRecord:
     """Build the record of a decision that `router` made at Unix time `decided_ms`, in milliseconds."""
     chosen = decision.ranked[decision.attempts[-1].choice].candidate
-    # Routing widens the tie between workers in order to spread a burst of requests that share a prefix.
+    # To spread a burst of requests that share a prefix, routing changes which candidates count as tied with the best.
+    # Only then does it set either of these fields.
     was_spread = bool(decision.tiebreak.window_ms or decision.tiebreak.min_cached_tokens)
     record = decisions_pb2.DecisionRecord(
         request_id=decision.request_id,
@@ -41,8 +45,8 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2
         worker=chosen.worker,
         prompt_tokens=decision.prompt_tokens,
         resumed_at=decision.resumed_at,
-        facts_revision=decision.revision,
-        avoid=decision.avoid,
+        facts_revision=decision.revision,  # The etcd revision of the chunk lookup, or 0 if only the cache was used.
+        avoid=decision.avoid,  # The workers that ranked last because they had recently failed the request.
         spread=was_spread,
     )
 
@@ -50,7 +54,7 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2
         message = to_proto(option.candidate)
         assert isinstance(message, common_pb2.Candidate)
         record.ranked.append(message)
-    for pruned in decision.pruned:
+    for pruned in decision.pruned:  # The counts of rejected workers and candidates, by reason.
         record.pruned.add(reason=pruned.reason, count=pruned.count)
     for attempt in decision.attempts:
         _add_attempt(record, attempt)

@@ -77,7 +77,7 @@ class DecisionWriter:
 
     def add(self, decision: Decision) -> None:
         """Queue a decision. Serializing it is left to the writer's task."""
-        age_ms = now_ms() - decision.decided_ms
+        age_ms = now_ms() - decision.decided_ms  # Both are monotonic times, but the record needs a Unix time.
         decided_unix_ms = round(time.time() * 1_000 - age_ms)
         due_s = asyncio.get_running_loop().time() + _MAX_DELAY_S
         self._queue.append(_QueuedDecision(decision, due_s, decided_unix_ms))
@@ -118,7 +118,7 @@ class DecisionWriter:
         self._max_queued = 0  # `add` now counts every decision as dropped.
 
     async def _wait_for_batch(self) -> bool:
-        """Wait until a batch is full, due or being flushed. Return whether there is anything to write."""
+        """Wait until a batch is full, due or being flushed. Return False only once a flush has emptied the queue."""
         with suppress(TimeoutError):
             while not self._flushing.is_set() and len(self._queue) < _MAX_BATCH_RECORDS:
                 self._wake.clear()
