@@ -6,9 +6,10 @@
 H is `hashing.derive`. A hash covers the model, the tenant and the entire prefix, so a prefix cache lookup never needs
 to compare prompts. Hashing can resume from any full chunk, given only its hash and the tokens that follow it.
 
-A node of the chain is a full chunk or a tail, which covers the first tokens after the last full chunk and is hashed the
-same way. Their lengths belong to the model (`Chunking`). On the native engine, a chunk has 256 tokens and a tail has
-16, 32, ... or 240, so finding the longest stored tail takes at most 15 lookups.
+A node of the chain is a full chunk or a tail. A tail covers the first tokens after the last full chunk, and is hashed
+like a chunk. The model's `Chunking` gives the lengths: a chunk has `chunk_tokens`, and a tail has a multiple of
+`tail_tokens`. On the native engine, a chunk has 256 tokens and a tail has 16, 32, ... or 240, so finding the longest
+stored tail takes at most 15 lookups.
 
 A prompt of 600 tokens has two full chunks and a tail. Its last 8 tokens are too few to store:
 
@@ -95,7 +96,7 @@ def chunks_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking
         IdentityError: If an argument is invalid. It is raised by the call, before iteration begins.
     """
     chunking.check_start(start)
-    to_raw(parent, "parent")
+    to_raw(parent, "parent")  # Called only to validate the hash.
     return _chunks(parent, pack_tokens(tokens), start, chunking)
 
 
@@ -105,7 +106,7 @@ def tails_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking 
     `tokens` may be longer than a chunk, because a tail may be cached even though the full chunk is not.
     """
     chunking.check_start(start)
-    to_raw(parent, "parent")
+    to_raw(parent, "parent")  # Called only to validate the hash.
     return _tails(parent, pack_tokens(tokens[: chunking.chunk_tokens]), start, chunking)
 
 
@@ -129,6 +130,7 @@ def _tail(parent: str, packed: bytes, start: int) -> Node:
 
 
 def _hash(parent: bytes, packed: bytes) -> str:
+    """Return the hash of one node, given its parent's raw hash and its token ids packed as u32."""
     return next(chunk_digests(parent, packed, len(packed))).hex()
 
 
@@ -152,7 +154,7 @@ class Chain:
 
     def __post_init__(self) -> None:
         self.chunking.check_start(self.start)
-        to_raw(self.base, "chain base")
+        to_raw(self.base, "chain base")  # Called only to validate the hash.
 
     def extend(self, tokens: Tokens) -> "Chain":
         """Return a new chain with `tokens` appended."""
@@ -178,7 +180,10 @@ class Chain:
         return self.full_end + len(self.remainder) // _TOKEN_BYTES
 
     def hash_at(self, position: int) -> str:
-        """Return the hash of the full chunk that ends at `position`, or the base if the chain starts there."""
+        """Return the hash of the full chunk that ends at `position`, or the base if the chain starts there.
+
+        In a chain that starts at 0 and has chunks of 256, position 0 gives the base and 512 gives `chunks[1].hash`.
+        """
         count = (position - self.start) // self.chunking.chunk_tokens
         return self.chunks[count - 1].hash if count else self.base
 
@@ -190,7 +195,7 @@ class Chain:
     def tail(self) -> Node | None:
         """The longest possible tail, which is the one to store, or None if too few tokens remain."""
         step = self.chunking.tail_tokens * _TOKEN_BYTES
-        packed = self.remainder[: len(self.remainder) // step * step]
+        packed = self.remainder[: len(self.remainder) // step * step]  # Rounded down, such as from 88 tokens to 80.
         return _tail(self.head, packed, self.full_end) if packed else None
 
     @property
@@ -201,5 +206,5 @@ class Chain:
 
 
 def plan(root_hash: str, tokens: Tokens, chunking: Chunking = NATIVE_CHUNKING) -> Chain:
-    """Return the chain of a token sequence that starts at position 0."""
+    """Return the chain of a token sequence that starts at position 0. It is unrelated to a router's plan."""
     return Chain(root_hash, chunking=chunking).extend(tokens)

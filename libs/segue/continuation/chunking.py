@@ -1,4 +1,6 @@
-"""The lengths of a model's chunks and tails. The vLLM host imports this before it knows whether numpy is installed.
+"""The lengths of a model's chunks and tails, which are the two kinds of node in its hash chain.
+
+This module must not import numpy, because the vLLM host imports it before it knows whether numpy is installed.
 
 Frozen (stored caches depend on it): `CHUNK_TOKENS`, `TAIL_TOKENS` and `Chunking.of_pages`.
 """
@@ -26,7 +28,13 @@ class Chunking:
 
     @classmethod
     def of_pages(cls, page_tokens: int, *, tails: bool = True) -> "Chunking":
-        """Return the chunking for pages that cannot be cut: a chunk is the fewest pages that hold 256 tokens."""
+        """Return the chunking for pages that cannot be cut: a chunk is the fewest pages that hold 256 tokens.
+
+        >>> Chunking.of_pages(48)
+        Chunking(chunk_tokens=288, tail_tokens=48)
+        >>> Chunking.of_pages(48, tails=False)
+        Chunking(chunk_tokens=288, tail_tokens=288)
+        """
         chunk_tokens = -(-CHUNK_TOKENS // page_tokens) * page_tokens
         return cls(chunk_tokens, page_tokens if tails else chunk_tokens)
 
@@ -48,5 +56,8 @@ NATIVE_CHUNKING = Chunking()
 
 
 def common_chunking(chunkings: Iterable[Chunking]) -> Chunking:
-    """Return a model's chunking, given those of its layer groups: a tail exists only if every group allows it."""
+    """Return a model's chunking, given those of its layer groups, which all have the same `chunk_tokens`.
+
+    A tail exists only if every group allows it, so the group with the largest `tail_tokens` decides.
+    """
     return max(chunkings, key=lambda chunking: chunking.tail_tokens, default=NATIVE_CHUNKING)

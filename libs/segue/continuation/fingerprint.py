@@ -39,6 +39,8 @@ class TensorIdentity:
 class NumericVariant:
     """The execution choices that affect a model's numerical results, such as `cpu.float32.none.paged.fp32.1`.
 
+    They are one of the four inputs of the fingerprint, and so only a part of what makes a model variant.
+
     No field may be "auto", because two workers could resolve it differently and still share a fingerprint.
 
     Attributes:
@@ -75,6 +77,8 @@ class NumericVariant:
 
 def weights(tensors: Iterable[TensorIdentity]) -> str:
     """Return the hex hash of a model's weight tensors, regardless of their order.
+
+    Unlike the glossary's weights hash, it does not cover `config.json`.
 
     Raises:
         IdentityError: If there are no tensors, a name repeats, or a hash or dimension is invalid.

@@ -30,7 +30,8 @@ Domain = Literal["weights", "fingerprint", "root", "chunk", "owner", "image"]
 Field = str | int | bytes | memoryview
 Tokens = Sequence[int] | npt.NDArray[np.integer]
 
-# It has absorbed the length of the first field, which is the parent's hash.
+# Every chunk hash begins with the same context and the length of its first field, the parent's hash. This hasher has
+# been fed both, and `chunk_digests` continues from copies of it.
 _CHUNK_HASHER = blake3(HASH_BYTES.to_bytes(4, "little"), derive_key_context=CONTEXT_PREFIX + "chunk")
 
 
@@ -50,6 +51,8 @@ def derive(domain: Domain, *fields: Field) -> bytes:
 
 def chunk_digests(parent: bytes, packed: bytes, size: int) -> Iterator[bytes]:
     """Yield H("chunk", previous digest, piece) for each whole piece of `size` bytes, beginning with `parent`.
+
+    `packed` has token ids from `pack_tokens`, so `size` is 1,024 for chunks of 256 tokens. Any rest is ignored.
 
     This equals repeated calls of `derive` and takes half as long. Routers, workers and the catalog run it over
     the whole prompt.
@@ -105,7 +108,8 @@ def pack_tokens(tokens: Tokens) -> bytes:
         raise IdentityError(f"token ids must be integers in [0, 2^31): {error}") from error
     # Test the top bit of each id without numpy. numpy releases the GIL, and regaining it from a busy compute thread
     # takes longer than the rest of this function.
-    if not encoded[3::4].isascii():
+    top_bytes = encoded[3::4]  # The most significant byte of each id. A byte is ASCII if its top bit is 0.
+    if not top_bytes.isascii():
         raise IdentityError(f"token id {_max_token_id(encoded)} is above {MAX_TOKEN_ID}: objects store ids as int32")
     return encoded
 

@@ -41,6 +41,7 @@ class ObjectKey:
     content_id: str
 
     def __post_init__(self) -> None:
+        # `to_raw` is called only to validate each id.
         to_raw(self.fingerprint, "fingerprint")
         to_raw(self.owner, "owner", OWNER_BYTES)
         to_raw(self.hash, "hash")

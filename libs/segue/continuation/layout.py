@@ -1,21 +1,24 @@
 """The KV cache layout of a model, and the positions needed to restore a prefix.
 
-A chunk is stored as one object per layer group. The native engine groups layers by KV shape, dtype and attention window
-(`LayerGroup`). The vLLM engine stores its pages as they are, and groups layers only by window (`OpaqueGroup`).
+A chunk is stored as one object per layer group. There are two kinds of group:
+
+    LayerGroup    native engine   Layers with the same KV shape, dtype and attention window, stored as tensors.
+    OpaqueGroup   vLLM engine     Layers with the same window, stored as vLLM's own pages (blocks) of bytes.
 
 The boundary is the number of prefix tokens to restore. For boundary P, a full-attention group needs positions [0, P),
-and a group with sliding window w needs only [max(0, P - w), P). Keeping w positions works whether or not a model counts
-the query in its window. A chunk without its sliding-window objects is therefore still useful for much later boundaries.
-The state of a recurrent layer sums up all earlier tokens, so it counts as a window of one token.
-
-Beside full attention, an opaque group with a window is *sparse*: only the chunks before a few boundaries have its
-objects (docs/vllm.md, "Windows and recurrent state"). Every chunk has the other groups, which link it into its prefix.
+and a group with sliding window w needs only [max(0, P - w), P). Some models count the query token in their window and
+some do not, and w positions suffice for both. The state of a recurrent layer sums up all earlier tokens, so it counts
+as a window of one token.
 
 For example, with chunks of 256 tokens and a window of 512, a restore of 1,024 tokens reads six objects:
 
     tokens           0      256      512      768      1024
     full attention   | read | read   | read   | read   |
     window of 512    |      |        | read   | read   |
+
+The first two chunks thus serve this boundary even if their window objects were never stored. The vLLM engine makes use
+of that. If a model also has full attention, an opaque group with a window is sparse: only the chunks before a few
+boundaries have its objects (docs/vllm.md, "Windows and recurrent state"). Every chunk has the other groups' objects.
 
 The boundary may fall inside a chunk, for example because the last prompt token must be recomputed for its logits. The
 whole chunk is then fetched and its extra rows are ignored.
@@ -37,7 +40,7 @@ from segue.continuation.errors import IdentityError
 # Maps a dtype to its safetensors name and its size in bytes.
 DTYPES: dict[str, tuple[str, int]] = {"float32": ("F32", 4), "float16": ("F16", 2), "bfloat16": ("BF16", 2)}
 
-STATE_WINDOW = 1
+STATE_WINDOW = 1  # The window, in tokens, that stands for recurrent state.
 
 _OPAQUE_NAME = re.compile(r"(?:full|(state)|w([1-9][0-9]*))-raw-p([1-9][0-9]*)-b([1-9][0-9]*)")
 _GROUP_NAME = re.compile(r"(?:full|w([1-9][0-9]*))-kv([1-9][0-9]*)-d([1-9][0-9]*)-([a-z0-9]+)")
@@ -115,7 +118,7 @@ class OpaqueGroup:
     window: int | None
     page_tokens: int
     page_bytes: int
-    layers: ClassVar[tuple[int, ...]] = ()
+    layers: ClassVar[tuple[int, ...]] = ()  # Only the engine knows which layers a page contains.
 
     def __post_init__(self) -> None:
         if _has_size_below_one(self.window, self.page_tokens, self.page_bytes):
@@ -139,7 +142,7 @@ class OpaqueGroup:
 
     @property
     def chunking(self) -> Chunking:
-        """The lengths that the group's objects may have. A window is stored only at the end of a chunk."""
+        """The lengths that the group's objects may have. A group with a window has only full chunks, and no tails."""
         return Chunking.of_pages(self.page_tokens, tails=self.window is None)
 
     @property
@@ -148,7 +151,13 @@ class OpaqueGroup:
         return 0 if self.recurrent else -(-self.page_bytes // self.page_tokens)
 
     def stored_bytes(self, tokens: int) -> int:
-        """Return the KV cache bytes in an object of `tokens` tokens, which has no page before its last window."""
+        """Return the KV cache bytes in an object of `tokens` tokens. It has only the pages that its end needs.
+
+        A chunk of 256 tokens has 16 pages of 16 tokens. A window of 128 keeps the last 8, and recurrent state keeps 1:
+
+        >>> [OpaqueGroup(window, page_tokens=16, page_bytes=1).stored_bytes(256) for window in (None, 128, 1)]
+        [16, 8, 1]
+        """
         return self.page_bytes * ((tokens - self.first_needed(tokens)) // self.page_tokens)
 
     def first_needed(self, boundary: int) -> int:
@@ -210,15 +219,26 @@ def window_chunks(name: str) -> int:
 
 
 def sparse_groups(names: Collection[str]) -> dict[str, int]:
-    """Return the names of a model's sparse groups, each with the number of chunks that its window spans."""
+    """Return the names of a model's sparse groups, each with the number of chunks that its window spans.
+
+    >>> sparse_groups(["full-raw-p16-b4096", "w512-raw-p16-b4096"])
+    {'w512-raw-p16-b4096': 2}
+    """
     spans = {name: window_chunks(name) for name in names if window_chunks(name)}
-    # Without a full-attention group, nothing else would link the chunks, so every chunk stores every window.
+    # Without a full-attention group, most chunks would have no object at all, and the stored chain would have gaps.
+    # Such a model therefore stores its windows in every chunk, and has no sparse group.
     has_full_attention = len(spans) < len(names)
     return spans if has_full_attention else {}
 
 
 def restorable_chunks(spans: Mapping[str, int], count: int, is_stored: Callable[[int, str], bool]) -> int:
     """Return how many of `count` consecutive chunks lead up to the last boundary at which every window is whole.
+
+    Here a window spans two chunks, and is stored for chunks 1, 2 and 4 of five. A restore cannot end after chunk 3 or
+    4, because it would need the window of chunk 3. It can end after chunk 2, and so covers three chunks:
+
+    >>> restorable_chunks({"window": 2}, count=5, is_stored=lambda index, group: index in (1, 2, 4))
+    3
 
     Args:
         spans: The model's `sparse_groups`.

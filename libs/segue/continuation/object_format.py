@@ -1,15 +1,23 @@
 """The file format of a stored KV cache object: its header, and the position of each tensor.
 
 An object is a safetensors file: a little-endian u64 header length, a JSON header padded with spaces to a multiple of 8
-bytes, and the tensors without gaps. It holds one chunk of one layer group:
+bytes, and the tensors without gaps. It holds one chunk of one layer group, in these tensors:
 
-- `k.<layer>` and `v.<layer>`: C-order [tokens, kv_heads, head_dim]. Keys are stored after the rotary embedding.
-- `pages`, in place of those for an `OpaqueGroup`: uint8 [pages, page_bytes]. Recurrent state has only the last page.
 - `tokens`: int32 [tokens].
+- For a `LayerGroup` of the native engine, `k.<layer>` and `v.<layer>`: C-order [tokens, kv_heads, head_dim]. Keys are
+  stored after the rotary embedding.
+- For an `OpaqueGroup` of the vLLM engine, `pages`: uint8 [pages, page_bytes]. Recurrent state has only the last page.
 
-`__metadata__` has the single key `segue`. The safetensors library orders multiple keys differently in each process,
-which would change the content id. The header depends only on the metadata and the layers, so a reader validates it by
-rebuilding it and comparing bytes. This module builds the header itself so that writing need not copy the tensors.
+The header looks like this, without the line break. The metadata is itself JSON, stored as a string:
+
+    {"__metadata__":{"segue":"<metadata>"},
+     "k.0":{"dtype":"F32","shape":[256,1,64],"data_offsets":[0,65536]},"v.0":{...},"tokens":{...}}
+
+All metadata is under one key, because the safetensors library orders several keys differently in each process, which
+would change the content id.
+
+This module builds the header itself, so that writing need not copy the tensors. The header depends only on the
+metadata and the layers, so a reader validates it by rebuilding it and comparing bytes.
 
 Frozen (stored caches depend on it): the metadata is the canonical JSON of `ObjectMetadata` plus `"v": 1`. Tensors
 follow the safetensors library's order: float32, int32, 16-bit types, then bytes, and within a dtype by name as text
@@ -41,7 +49,7 @@ _LENGTH_BYTES = 8
 _MAX_HEADER_BYTES = 1 << 20  # Enough for 4,000 layers. A larger length prefix indicates corruption.
 _STORED_ORDER = ("F32", "I32", "F16", "BF16", "U8")
 _OTHER_DTYPES = {"int32": "I32", "uint8": "U8"}
-_CACHED_SHAPES = 256  # A model has one for each layer group, length of tail and length of header.
+_CACHED_SHAPES = 256  # A model needs one cache entry for each combination of layer group, token count and header size.
 _LAYER_TENSOR = re.compile(r'"[kv]\.(0|[1-9][0-9]{0,5})":')
 _HEADER_START = f'{{"__metadata__":{{"{METADATA_KEY}":'
 _DECODER = json.JSONDecoder()
@@ -73,6 +81,7 @@ class ObjectMetadata:
     end: int
 
     def __post_init__(self) -> None:
+        # `to_raw` is called only to validate each id.
         to_raw(self.fingerprint, "fingerprint")
         to_raw(self.parent, "parent")
         to_raw(self.hash, "hash")
@@ -154,7 +163,7 @@ def object_format(metadata: ObjectMetadata, group: Group) -> ObjectFormat:
         raise IdentityError(f"metadata is for group {metadata.group!r}, but the layers are {group.name!r}")
     entries = _tensor_entries(group, metadata.tokens)
     text = (_HEADER_START + json.dumps(metadata.json) + "}," + entries + "}").encode()
-    text += b" " * (-len(text) % 8)
+    text += b" " * (-len(text) % 8)  # Pad to a multiple of 8 bytes.
     header = len(text).to_bytes(_LENGTH_BYTES, "little") + text
     by_name = _slots(group, metadata.tokens, len(header))
     slots = tuple(by_name.values())
@@ -190,9 +199,9 @@ def _tensor_entries(group: Group, tokens: int) -> str:
             "shape": slot.shape,
             "data_offsets": [slot.offset, slot.offset + slot.nbytes],
         }
-        for name, slot in _slots(group, tokens, 0).items()
+        for name, slot in _slots(group, tokens, offset=0).items()  # The header's offsets count from its own end.
     }
-    return json.dumps(entries, separators=(",", ":"))[1:-1]
+    return json.dumps(entries, separators=(",", ":"))[1:-1]  # Without the enclosing braces.
 
 
 def _stored_dtype(dtype: str) -> str:
@@ -238,7 +247,8 @@ def read_header(header: bytes, size: int) -> ParsedHeader:
     """Like `read_format`, but given only the header bytes and the object's total size."""
     try:
         text = header[_LENGTH_BYTES:].decode("ascii")
-        # The comparison below checks the text around the metadata.
+        # Parse only the metadata string, at its fixed position, and the layer numbers in the tensor names after it.
+        # The comparison with the rebuilt header checks everything else.
         encoded, end = _DECODER.raw_decode(text, len(_HEADER_START))
         metadata = _parse_metadata(json.loads(encoded))
         group = _parse_group(metadata.group, text[end:])

@@ -1,10 +1,17 @@
-"""Begin a stored object in memory that the caller provides, and open and verify one, without copying its tensors.
+"""Write, open and verify stored KV cache objects in the caller's memory, without copying their tensors.
 
-Opening checks the header, the object's identity, the content hash and the token ids. Comparing token ids directly
-protects against hash collisions as well. A failed check raises an `ObjectError`, and the bytes must not be used.
+Each of these functions returns an `ObjectView` of that memory:
+
+    begin_object   Writes the header and the token ids of a new object. The caller fills in the KV tensors.
+    view_object    Checks only the header.
+    open_object    Also checks the object's identity, its content id, and that its token ids are the prompt's.
+    open_by_key    Like `open_object`, but without the prompt. The token ids must produce the key's chunk hash.
+
+Comparing token ids with the prompt protects even against hash collisions. A failed check raises an `ObjectError`, and
+the bytes must not be used.
 
 numpy has no bfloat16, so bfloat16 tensors are returned as uint16 arrays of their raw bits.
-`object_format` describes the file layout.
+`object_format` describes the file layout, in which a tensor's "slot" is its dtype, shape and position.
 """
 
 from collections.abc import Callable
@@ -194,7 +201,11 @@ def _check_chunk_hash(view: ObjectView) -> None:
 
 
 def _view_or_mismatch(data: "Buffer", content: str) -> ObjectView:
-    """Open a view. On a malformed header, use the content id to distinguish corruption from a faulty writer."""
+    """Open a view, and find out the cause if its header is malformed.
+
+    If the content id differs too, the bytes were damaged, which raises `ContentMismatchError`. If it matches, the
+    object was written that way, and the `MalformedObjectError` stands.
+    """
     try:
         return view_object(data)
     except MalformedObjectError as error:

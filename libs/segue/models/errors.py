@@ -20,11 +20,18 @@ class ModelMissingError(ModelError):
 
 
 class SourceUnreachableError(ModelError):
-    """The model is not cached, and the Hugging Face Hub or its bucket cannot be reached."""
+    """The model is not cached, and cannot be downloaded from its source: the Hugging Face Hub or a bucket.
+
+    This class itself stands for a cause that a retry would not remove, such as offline mode or a malformed proxy
+    setting. A temporary cause raises the subclass `SourceOutageError`.
+    """
 
 
 class SourceOutageError(SourceUnreachableError):
-    """The connection failed, or the source is down or limits the request rate. A retry may succeed."""
+    """The source is unreachable for a reason that may pass, so downloads retry after this error and after no other.
+
+    The connection failed or stalled, or the source is down or limits the request rate.
+    """
 
 
 class UnsupportedArchitectureError(ModelError):

@@ -1,7 +1,10 @@
 """Immutable values that describe models, workers and stored KV cache chunks. They mirror `catalog.proto`.
 
-A record in the catalog is called a fact. Of a chunk's fact, only the layer groups change. The workers that hold the
-chunk change often and are known only to routers, so `ChunkEntry` keeps the two apart.
+A record in the catalog is called a fact. A `Chunk` is the fact of a stored chunk. It has a `Receipt` for each layer
+group that is in the object store, and nothing but those receipts ever changes.
+
+The workers that hold a chunk (its `Replica`s) change often, and only routers know them. They are therefore not part of
+the fact, and a `ChunkEntry` pairs the two.
 """
 
 from __future__ import annotations
@@ -13,14 +16,17 @@ from segue.continuation.chunking import NATIVE_CHUNKING, Chunking, common_chunki
 from segue.continuation.layout import DTYPES, OpaqueGroup, restorable_chunks, sparse_groups
 
 SHORT_HASH_DIGITS = 16
-"""Hex digits of a chunk hash that suffice to tell one tenant's chunks apart, as in a `Use`."""
+"""Hex digits of a chunk hash that suffice to tell one tenant's chunks apart, when workers report which were used."""
 REMOTE_DEVICE = "remote"
 """The first part of `Model.variant` if the model runs in a server whose KV cache Segue cannot reach."""
 
 
 @dataclass(frozen=True, slots=True)
 class LayerGroup:
-    """Layers that are stored together, as tensors of a known shape or as opaque pages (see registration.proto).
+    """Layers that are stored together, in one of two forms (see registration.proto).
+
+    - The native engine stores tensors, and sets `kv_heads`, `head_dim` and `dtype`.
+    - The vLLM engine stores whole pages that only it can interpret (opaque), and sets `page_tokens` and `page_bytes`.
 
     `window` is in tokens; 0 means full attention.
     """
@@ -50,7 +56,7 @@ class LayerGroup:
     def stored_bytes(self, tokens: int) -> int:
         """Return the KV cache bytes in an object of `tokens` tokens."""
         if self.page_tokens:
-            padding = -tokens % self.page_tokens  # A page is stored whole.
+            padding = -tokens % self.page_tokens  # A page is stored whole, so round up to a multiple of its length.
             return self._opaque().stored_bytes(tokens + padding)
         return tokens * self.bytes_per_token
 
@@ -70,7 +76,7 @@ class Model:
     groups: tuple[LayerGroup, ...]
     chunk_tokens: int
     weights_hash: str = ""
-    variant: str = ""
+    variant: str = ""  # The choices that affect numerics, such as `cpu.float32.none.paged.fp32.1`.
     max_context: int = 0
     vocab_size: int = 0
 
@@ -85,7 +91,11 @@ class Model:
         return sparse_groups([group.name for group in self.groups])
 
     def restorable(self, entries: Sequence[ChunkEntry]) -> int:
-        """Return how many of a prefix's entries lead up to the last boundary whose windows the object store has."""
+        """Return how many of a prefix's leading entries a restore from the object store can use.
+
+        That is all of them, unless the model has sparse groups. A restore must then end at a boundary for which the
+        store has every such group's whole window.
+        """
         return restorable_chunks(
             self.sparse_groups, len(entries), lambda index, group: entries[index].chunk.has_groups([group])
         )
@@ -99,15 +109,15 @@ class Endpoint:
     epoch: int
     address: str
     zone: str = ""
-    family: str = ""
-    models: tuple[str, ...] = ()
-    capacity_pages: int = 0
-    volume_id: str = ""
-    bundle: str = ""
-    tokenizer: str = ""
-    names: tuple[str, ...] = ()
-    aliases: tuple[str, ...] = ()
-    non_preemptible_features: tuple[str, ...] = ()
+    family: str = ""  # `ipv4` or `ipv6`.
+    models: tuple[str, ...] = ()  # Fingerprints.
+    capacity_pages: int = 0  # KV cache pages in its largest layer group.
+    volume_id: str = ""  # Identifies its SSD tier's directory. It is empty without a persistent one.
+    bundle: str = ""  # The digest of the bundle that it has published.
+    tokenizer: str = ""  # The hash of its tokenizer.json.
+    names: tuple[str, ...] = ()  # The names under which it serves its models.
+    aliases: tuple[str, ...] = ()  # Further names, from its bundle.
+    non_preemptible_features: tuple[str, ...] = ()  # Sampling features that it resumes only approximately or slowly.
 
 
 @dataclass(frozen=True, slots=True)

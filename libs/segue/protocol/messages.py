@@ -3,6 +3,16 @@
 The classes mirror `protos/segue/v1/{common,worker,router}.proto` field by field, and the protos document every field.
 To add a field, add it in both places; `wire.convert` then converts it.
 
+A request that meets no trouble causes these messages. Each message that a router sends to an ingress, other than a
+token run, is called a delivery.
+
+    ingress                    router                 worker
+       |--- Submission --------->|--- Offer ----------->|
+       |                         |<-- OfferReply -------|
+       |<-- TokensDelivery ------|<-- Delta ------------|   the attempt's first tokens
+       |<-- TokenRun ------------|<-- TokenRun ---------|   repeated for all further tokens
+       |<-- CompletedDelivery ---|<-- Result -----------|
+
 Durations are in milliseconds, tokens are token ids, and hashes are lowercase hex. An epoch identifies one process of a
 worker and increases at each restart. A fingerprint identifies a model variant with a compatible KV cache.
 """
@@ -24,7 +34,10 @@ MAX_PROMPT_LOGPROBS = 1 << 19
 GROWTH_TOKENS = 64
 """Output tokens for which a worker reserves KV cache ahead of an answer; see `segue_worker.controller.machine`."""
 LONG_CONVERSATION_TOKENS = 2_048
-"""The length from which a conversation's next turn is worth keeping on a draining worker, or preparing on another."""
+"""A conversation of at least this many tokens is costly to prefill again.
+
+Its next turn is therefore worth keeping on a draining worker, or preparing on another worker.
+"""
 QUANTUM_TOKENS = 1_024
 """Tokens that an attempt generates before it may be preempted for a request that has waited too long."""
 
@@ -59,17 +72,17 @@ class DeclineReason(IntEnum):
     """Why a worker declined an offer."""
 
     UNSPECIFIED = 0
-    WRONG_EPOCH = 1
+    WRONG_EPOCH = 1  # The worker has restarted.
     MODEL_NOT_LOADED = 2
     CONTEXT_EXCEEDED = 3
     INSUFFICIENT_PAGES = 4
     QUEUE_FULL = 5
-    QUEUE_LONGER = 6
+    QUEUE_LONGER = 6  # Its queue time is far above the router's prediction.
     DRAINING = 7
-    DUPLICATE = 8
+    DUPLICATE = 8  # It already knows this attempt of the request, or a later one.
     DEADLINE_PASSED = 9
-    PREFIX_GONE = 10
-    UNKNOWN_FIELD = 11
+    PREFIX_GONE = 10  # The cached prefix is no longer in the tier that the offer names.
+    UNKNOWN_FIELD = 11  # The offer sets a field from a newer release.
 
 
 class ResultStatus(IntEnum):
@@ -78,8 +91,8 @@ class ResultStatus(IntEnum):
     UNSPECIFIED = 0
     COMPLETED = 1
     CANCELLED = 2
-    FAILED = 3
-    INVALID = 4
+    FAILED = 3  # The router may retry on another worker.
+    INVALID = 4  # The request itself is at fault, so it is not retried.
     PREEMPTED = 5
 
 
@@ -121,7 +134,7 @@ class Sampling:
     grammar: str = ""
     seed: int = 0
     min_tokens: int = 0
-    prompt_logprobs: int = 0
+    prompt_logprobs: int = 0  # like `logprobs`, for each token of the prompt
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,14 +155,14 @@ class GenerationRequest:
 
     request_id: str
     model: str
-    tokens: TokenIds  # Any other sequence is packed.
+    tokens: TokenIds  # Any other sequence of ids is converted.
     output_start: int
     max_new_tokens: int
     tenant: str = "default"
     tenant_salt: str = field(default="", repr=False)  # hex; never logged
     sampling: Sampling = Sampling()
     stop_token_ids: tuple[int, ...] = ()
-    choice_index: int = 0
+    choice_index: int = 0  # Which of the client's `n` completions this is.
     deadline_ms: int = 0  # Time remaining until the next token; 0 selects the router's default.
     priority: int = 0  # Lower values go first, as in the HTTP API.
     trace: TraceContext = TraceContext()
@@ -189,7 +202,8 @@ class GenerationRequest:
         """Return the output to expect after `generated` tokens, for predicting waits.
 
         `max_new_tokens` is often the rest of the context, and unused. So this counts at most to the end of the
-        current quantum (`QUANTUM_TOKENS`), after which the request may be preempted.
+        current quantum (`QUANTUM_TOKENS`), after which the request may be preempted. With a limit of 8,000 and 1,100
+        tokens generated, the second quantum ends at 2,048, and the result is 948.
         """
         return min(self.max_new_tokens - generated, QUANTUM_TOKENS - generated % QUANTUM_TOKENS)
 
@@ -276,7 +290,10 @@ NO_PROMPT_LOGPROBS = PromptLogprobs()
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A routing option: a worker, the cached prefix it would start from, and the predicted costs."""
+    """A routing option: a worker, the cached prefix it would start from, and the predicted costs.
+
+    ttft_ms = max(queue_ms, load_ms) + restore_ms + compute_tokens * prefill_ms_per_token + first_token_ms
+    """
 
     worker: str
     epoch: int
@@ -285,20 +302,20 @@ class Candidate:
     cached_tokens: int = 0
     cached_bytes: int = 0
     queue_ms: float = 0.0
-    load_ms: float = 0.0
-    restore_ms: float = 0.0
-    compute_tokens: int = 0
+    load_ms: float = 0.0  # To bring the chunks into host memory.
+    restore_ms: float = 0.0  # To copy them from there to the device.
+    compute_tokens: int = 0  # The tokens to prefill.
     prefill_ms_per_token: float = 0.0
     first_token_ms: float = 0.0
     ttft_ms: float = 0.0
-    correction: float = 1.0
+    correction: float = 1.0  # The calibration factor that `prefill_ms_per_token` already includes.
     page_tokens: int = 0
     free_pages: int = 0
     evictable_pages: int = 0
     needed_pages: int = 0
     max_context: int = 0
-    prefix_hash: str = ""
-    penalty_ms: int = 0
+    prefix_hash: str = ""  # The hash of the cached prefix's last chunk, or empty.
+    penalty_ms: int = 0  # A charge for delaying the worker's other requests with a prefill.
 
     @property
     def process(self) -> Process:
@@ -317,7 +334,7 @@ class RankedCandidate:
 
     Attributes:
         chain: The chunks the worker would restore, starting with the first one that is not on its device.
-        shared_tokens: See `Offer`.
+        shared_tokens: The value for `Offer.shared_tokens`.
     """
 
     candidate: Candidate
@@ -348,9 +365,11 @@ class Offer:
     chain: tuple[ChunkEntry, ...] = ()
     tenant_weight: float = 0.0  # 0 means 1.
     suspect: bool = False  # The prompt may have crashed a worker; see `segue_router.controller.quarantine`.
-    shared_tokens: int = 0  # Where to store sliding windows or recurrent state; see worker.proto.
+    # The length of the prefix that the prompt shares with earlier requests. A model with sparse layer groups stores its
+    # windows at that boundary. It is 0 for other models.
+    shared_tokens: int = 0
     starved_ms: int = 0  # For how long a starved request has waited at the router. It is 0 for all others.
-    reserve_if_declined: bool = False  # See `segue_worker.controller.starvation`.
+    reserve_if_declined: bool = False  # If the worker is full, it makes a `StarvationReservation`.
     prompt_key: int = 0  # The router's hash of the prompt, by which a `CrashReport` names it.
 
 
@@ -368,11 +387,11 @@ class Pages:
 
     total: int = 0
     free: int = 0
-    reserved: int = 0
-    loading: int = 0
+    reserved: int = 0  # Set aside for an assignment, and not yet filled.
+    loading: int = 0  # Being filled by a restore.
     resident: int = 0
-    evicting: int = 0
-    evictable: int = 0  # the part of resident that could be evicted now, though a copy may keep it `evicting` briefly
+    evicting: int = 0  # Evicted, but a copy is still reading them.
+    evictable: int = 0  # The part of `resident` that could be evicted now.
 
 
 @dataclass(frozen=True, slots=True)
@@ -411,7 +430,7 @@ class Load:
     decoding: int = 0  # Active assignments that are past their prefill.
     waiting: int = 0  # Active assignments that have no lane yet.
     pages: Pages = Pages()
-    dominant_tenant: str = ""  # The `tenant_tag` of the tenant that holds the most, relative to its tenant weight.
+    dominant_tenant: str = ""  # The `tenant_tag` of the tenant that uses the most capacity for its tenant weight.
     queue_full: bool = False
     starvation_reservations: tuple[StarvationReservation, ...] = ()
     background_tenants: tuple[str, ...] = ()  # The `tenant_tag` of each tenant with preemptible background work.
@@ -432,7 +451,7 @@ class OfferReply:
 
 @dataclass(frozen=True, slots=True)
 class Delta:
-    """Newly generated tokens. `index` is the position of the first one in the request's output, across attempts."""
+    """An attempt's first tokens. `index` is the position of the first one in the request's output, across attempts."""
 
     assignment: AssignmentId
     epoch: int
@@ -536,10 +555,18 @@ class TierCost:
 class Heartbeat:
     """A worker's periodic report of its load, measured costs and cached prefixes.
 
-    `resident` and `gone` are changes on the device since the previous heartbeat, unless `snapshot` is set. `held` has
-    changes to the RAM and SSD tiers, whose contents are listed over several heartbeats after `held_reset`. `sequence`
-    counts from 1 for each router, so that the router can detect a missed change. If heartbeats were lost with a tunnel,
-    the first one on the next tunnel (see `ElectTunnel`) includes their changes, and `repeats` is their number.
+    The cached prefixes are reported as changes since the previous heartbeat.
+
+    Attributes:
+        sequence: Counts from 1 for each router, so that the router can detect a missed change.
+        repeats: The number of directly preceding heartbeats that were lost with a tunnel, and whose changes this one
+            includes (see `ElectTunnel`).
+        models: The fingerprints of the loaded variants.
+        resident: The prefixes that were added or have changed on the device.
+        gone: The prefixes that have left the device.
+        snapshot: `resident` lists all prefixes on the device, and replaces the earlier reports.
+        held: The changes to the RAM and SSD tiers.
+        held_reset: The router must forget the contents of those tiers, which this and the next heartbeats list anew.
     """
 
     worker: str
@@ -743,13 +770,17 @@ Process = tuple[str, int]
 def pages_needed(tokens: int, new_tokens: int, page_tokens: int, resident_tokens: int) -> int:
     """Return the number of new pages that a request needs for its input and `new_tokens` of output.
 
-    Full pages of the cached prefix (`resident_tokens`) are shared and cost nothing.
+    Full pages of the cached prefix (`resident_tokens`) are shared and cost nothing. Here 164 tokens need 11 pages, of
+    which 2 are shared:
+
+    >>> pages_needed(tokens=100, new_tokens=64, page_tokens=16, resident_tokens=40)
+    9
 
     Raises:
         ValueError: If `page_tokens` is less than 1 or a token count is negative.
     """
     if page_tokens < 1 or min(tokens, new_tokens, resident_tokens) < 0:
         raise ValueError(f"page_tokens {page_tokens} must be at least 1 and token counts not negative")
-    total = -(-(tokens + new_tokens) // page_tokens)
+    total = -(-(tokens + new_tokens) // page_tokens)  # Rounded up.
     # A partly filled last page is not subtracted, because it is copied before it is written.
     return max(0, total - resident_tokens // page_tokens)

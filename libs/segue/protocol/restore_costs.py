@@ -14,7 +14,10 @@ from typing import Protocol
 _BUSY_WORKER_FACTOR = 2
 _PREFETCH_FACTOR = 10
 _ATTENTION_DOUBLING_TOKENS = 131_072
-"""The prompt length at which attention is assumed to double the time per token. It is 60,000 for an 8B model."""
+"""The prompt length at which attention is assumed to double the time per token.
+
+The true value depends on the model, and is about 60,000 for an 8B model.
+"""
 
 
 class LinearCost(Protocol):
@@ -52,13 +55,18 @@ def max_restore_ms(prefill_ms: float, queue_ms: float, factor: int) -> float:
 def extrapolate_prefill(ms_per_token: float, measured_tokens: int, prompt_tokens: int) -> float:
     """Return the mean time per token of a prompt that is longer than the longest one that was measured.
 
-    A fresh worker has timed only a few hundred tokens, at whose rate a long prefill would seem to beat any restore.
+    Attention makes the time per token grow linearly with the length. A fresh worker has timed only a few hundred
+    tokens, and at that rate a long prefill would seem to beat any restore.
     """
     return ms_per_token * (_ATTENTION_DOUBLING_TOKENS + prompt_tokens) / (_ATTENTION_DOUBLING_TOKENS + measured_tokens)
 
 
 def remote_read_ms(peer: LinearCost, store: LinearCost, *, peer_bytes: int, store_bytes: int, both_bytes: int) -> float:
     """Predict the time to read from peers and the object store at once.
+
+    The calculation first assigns `both_bytes` to the store, and then moves bytes to the peers until both tiers finish
+    together or none are left to move. Take two tiers without latency that each read 1 byte per ms, 10 bytes that only
+    peers have, and 30 that both have. The peers would take 10 ms and the store 30 ms. Moving 10 bytes gives 20 ms each.
 
     Args:
         peer: The cost of reading from peers.
@@ -72,12 +80,13 @@ def remote_read_ms(peer: LinearCost, store: LinearCost, *, peer_bytes: int, stor
     store_ms = store.latency_ms + (store_bytes + both_bytes) / store.bytes_per_ms
     if not store_bytes and not both_bytes:
         return peer_ms if peer_bytes else 0.0
-    if store_ms <= peer_ms:  # The peers can take over nothing.
+    if store_ms <= peer_ms:  # Moving bytes to the peers would not help.
         return peer_ms if peer_bytes else store_ms
+    # Each moved byte narrows the gap from both sides: it adds to the peers' time and subtracts from the store's.
     moved_bytes = (store_ms - peer_ms) / (1 / peer.bytes_per_ms + 1 / store.bytes_per_ms)
     if moved_bytes < both_bytes:
         return peer_ms + moved_bytes / peer.bytes_per_ms
-    # The peers take all that they can.
+    # The peers read all of `both_bytes`. The store still finishes last, unless it has nothing left to read.
     if store_bytes:
         return store_ms - both_bytes / store.bytes_per_ms
     return peer_ms + both_bytes / peer.bytes_per_ms

@@ -1,10 +1,15 @@
 """The bounded FIFO buffer of one tunnel route, which merges payloads when its consumer falls behind.
 
-Below the high watermark, `put` appends. Above it, the channel is congested and merges adjacent payloads (for example,
-two token runs into one), which preserves order and content. Congestion ends only when the consumer brings the channel
-down to half the watermark. If merging could end it, a stalled consumer would never be detected.
+`ChannelLimits` has a high watermark (`high_items`, `high_bytes`) and a maximum (`max_items`, `max_bytes`):
 
-When `put` refuses a payload, the caller must drop the whole route, so that a stream never has a gap.
+1. Below the watermark, `put` appends.
+2. At the watermark, the channel becomes congested. `put` then merges adjacent payloads, for example two token runs into
+   one, which preserves order and content. A payload that cannot be merged is still appended.
+3. `put` refuses a payload that would exceed the maximum, and every payload once congestion has lasted `congested_s`.
+   The caller must then drop the whole route, so that a stream never has a gap.
+
+Congestion ends only when the consumer takes a payload and leaves the channel at half the watermark or less. If merging
+alone could end it, a stalled consumer would never be detected.
 """
 
 import enum
@@ -47,10 +52,10 @@ class Channel:
         self._merge = merge
         self._max_payload = max_payload
         self._queue: deque[bytes] = deque()
-        # True if the last pass merged nothing and nothing was consumed since, so another pass is skipped.
+        # True if `_compact` last merged nothing and no payload was taken since, so that running it again is skipped.
         self._compacted = False
         self.size = 0
-        self.congested_since: float | None = None
+        self.congested_since: float | None = None  # None while the channel is not congested.
 
     def __len__(self) -> int:
         return len(self._queue)
@@ -69,7 +74,7 @@ class Channel:
         """Remove and return the oldest payload. Raises IndexError if the channel is empty."""
         payload = self._queue.popleft()
         self.size -= len(payload)
-        self._update_congestion()
+        self._after_take()
         return payload
 
     def take_all(self) -> list[bytes]:
@@ -117,6 +122,7 @@ class Channel:
         return merged
 
     def _merge_last(self, payload: bytes) -> bool:
+        """Merge `payload` into the newest queued payload, or return False if that is impossible."""
         if not self._queue:
             return False
         last = self._queue[-1]
@@ -145,7 +151,8 @@ class Channel:
         self._queue.extend(old)
         self._compacted = len(self._queue) == before
 
-    def _update_congestion(self) -> None:
+    def _after_take(self) -> None:
+        """Allow another `_compact`, and end the congestion if the consumer has caught up."""
         self._compacted = False
         if self.congested_since is None:
             return

@@ -54,17 +54,18 @@ class TunnelConfig:
     Attributes:
         max_frame_bytes: Maximum frame size. The default is below gRPC's 4 MiB message limit.
         max_items: Maximum payloads per frame.
-        command_items: Maximum payloads in the send queue, which all routes share.
+        command_items: Maximum payloads in the send queue (also called the command channel), which all routes share.
         command_bytes: Maximum bytes in the send queue.
         window_frames: Maximum unacknowledged frames. A receiver reads at most one frame per iteration of its event
-            loop, so this bounds the delay at a busy receiver. A full window makes frames larger, not slower.
+            loop, so this bounds the delay at a busy receiver. It hardly limits throughput, because the payloads that
+            queue up while the window is full are sent together in the next frame.
         window_bytes: Maximum unacknowledged bytes.
         ack_every: Data frames per acknowledgement. An acknowledgement costs as much as any frame and only frees the
             window, so no timer sends one earlier.
         ping_interval_s: Interval between pings.
         ping_jitter_s: Maximum random deviation from that interval.
         close_timeout_s: Time allowed for a graceful close.
-        tombstones: Number of recently closed routes to remember.
+        tombstones: Number of recently closed routes to remember, so that their late payloads are dropped silently.
         route: Limits of each route's buffers.
         health: Health thresholds.
     """

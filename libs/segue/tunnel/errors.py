@@ -19,17 +19,17 @@ class FrameKind(enum.IntEnum):
 class CloseReason(enum.IntEnum):
     """The reason why a route or a tunnel was closed."""
 
-    DONE = 1
-    NO_ROUTE = 2
-    CHANNEL_CLOSED = 3
-    RESOURCE_EXHAUSTED = 4
-    CORRUPT = 5
-    RETIRED = 6
-    SHUTDOWN = 7
-    IDLE = 8
-    CANCELLED = 9
-    PEER_LOST = 10
-    PROTOCOL = 11
+    DONE = 1  # The exchange completed normally.
+    NO_ROUTE = 2  # The receiver does not know the route.
+    CHANNEL_CLOSED = 3  # The receiver has already closed the route.
+    RESOURCE_EXHAUSTED = 4  # The route's buffer overflowed or stayed congested, or too many routes are open.
+    CORRUPT = 5  # A frame was damaged or out of sequence.
+    RETIRED = 6  # The pool has replaced the tunnel.
+    SHUTDOWN = 7  # The process is shutting down gracefully.
+    IDLE = 8  # The tunnel was unused.
+    CANCELLED = 9  # The route's user abandoned the request.
+    PEER_LOST = 10  # The connection broke, or the peer stopped answering pings.
+    PROTOCOL = 11  # The peer sent an intact frame or message that violates the protocol.
 
     @property
     def label(self) -> str:

@@ -1,9 +1,17 @@
 """Encode and validate tunnel frames (`segue.v1.Frame`).
 
-A frame holds a batch of items, each a payload for the route with a given `conn_id`, and the closes that follow them.
-Most of a frame's cost is gRPC's and does not depend on its size. The checksum covers only the items and closes.
-Damage to the sequence number is caught by the reader's sequence check, and damage to the kind by the shape that each
-kind requires. `decode` validates the whole frame first, so no part of a corrupt frame is delivered.
+An item is a payload and the `conn_id` of its route. The id `CONTROL` addresses the tunnel itself. Each kind of frame
+must have a certain shape:
+
+    DATA         Any items, and then any closes, but not neither. A close is an item that ends its route or the tunnel.
+    ACK          One CONTROL item of 8 bytes: the sequence number up to which frames have arrived.
+    PING, PONG   One CONTROL item of 8 bytes: a random nonce, which the pong repeats.
+
+A data frame holds a whole batch of items, because most of a frame's cost is gRPC's and does not depend on its size.
+
+The checksum covers only the items and closes. Damage to the sequence number is caught by the reader's sequence check,
+and damage to the kind by the shape. `decode` validates the whole frame first, so no part of a corrupt frame is
+delivered.
 """
 
 import struct
@@ -28,7 +36,7 @@ FRAME_OVERHEAD = 32
 NONCE_BYTES = 8
 MAX_DETAIL = 1024
 
-_HEAD = struct.Struct("<QI")
+_HEAD = struct.Struct("<QI")  # An item's conn_id and payload length, as they enter the checksum.
 _U64 = struct.Struct("<Q")
 _KINDS: dict[int, FrameKind] = {int(kind): kind for kind in FrameKind}
 # Enum member lookup is slow enough to matter once per frame.
@@ -57,7 +65,8 @@ def checksum(items: Sequence[Item], closes: Sequence[Item] = ()) -> int:
     for conn_id, payload in (*items, *closes):
         pieces.append(_HEAD.pack(conn_id, len(payload)))
         pieces.append(payload)
-    # Items are mostly small, so one call on a joined copy is faster than two calls per item.
+    # Items are mostly small, so one call on a joined copy is faster than two calls per item. The number of closes is
+    # the CRC's initial value, so that an item cannot pass for a close, or a close for an item.
     return zlib.crc32(b"".join(pieces), len(closes))
 
 

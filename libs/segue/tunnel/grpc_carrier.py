@@ -3,8 +3,11 @@
 The streams carry raw bytes and bypass gRPC's serializers, so that a malformed frame closes the tunnel with a specific
 reason instead of failing inside gRPC. The wire format is the same as that of the generated stubs.
 
-Three properties of grpc.aio matter here. Cancelling a pending read cancels the whole call. A server sees a broken
-connection as a normal end of stream. A client that writes after the handler has returned loses its unread messages.
+Three properties of grpc.aio matter here:
+
+- Cancelling a pending read cancels the whole call.
+- A server sees a broken connection as a normal end of stream.
+- A client that writes after the server's handler has returned loses the messages that it has not read yet.
 """
 
 import asyncio
@@ -29,6 +32,7 @@ _EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]
 # The signature of a generated `add_<Name>Servicer_to_server(servicer, server)`.
 Register = Callable[[Any, Any], None]
 Attach = Callable[[Carrier, Context], Awaitable[None]]
+# Checks the server of a call, for example its version, given the call and the address. It refuses by raising.
 CheckServer = Callable[[Call, str], Awaitable[None]]
 
 _ABORTS = {
@@ -40,7 +44,12 @@ _ABORTS = {
 class _EagerCall(Generic[T]):
     """Starts a coroutine immediately and lets the caller await its result later, once.
 
-    A task would be too expensive for every message, and it would not start until the caller next yields.
+    A task would be too expensive for every message, and it would not start until the caller next yields. This class
+    therefore drives the coroutine by hand:
+
+    1. The constructor runs it up to its first suspension, and keeps the future that it waits for in `_awaited`. If the
+       coroutine ends instead, `_outcome` keeps its exception, or the `StopIteration` that holds its return value.
+    2. `result` yields that future to the awaiting task, as the coroutine itself would have, and then runs the rest.
     """
 
     __slots__ = ("_awaited", "_coroutine", "_outcome")
@@ -80,10 +89,10 @@ class ClientCarrier:
     """The client end of an Attach stream. Cancelling resets the stream, so the server may lose unread data."""
 
     def __init__(self, call: Call, peer: str, check_server: CheckServer | None = None) -> None:
-        self._open_call = call
+        self._open_call = call  # None after `cancel`.
         self._check_server = check_server
         self._peer = peer
-        self._next_read: _EagerCall[Any] | None = None
+        self._next_read: _EagerCall[Any] | None = None  # The read that was started ahead. None before the first read.
 
     @property
     def peer(self) -> str:
@@ -112,7 +121,7 @@ class ClientCarrier:
         return None if data is _EOF else bytes(data)
 
     async def _read_first(self) -> Any:
-        """Read the first message, and check the server if it has answered or refused the call."""
+        """Read the first message, and run `check_server` if the server has answered or does not know the method."""
         try:
             data = await self._call.read()
         except grpc.aio.AioRpcError as error:
@@ -143,8 +152,8 @@ class ClientCarrier:
 
     def cancel(self) -> None:
         """Cancel the call and any pending read."""
-        # gRPC keeps a connection open, even on a closed channel, for as long as the object of one of its calls exists.
-        # A tunnel is part of reference cycles, which Python may not collect for hours.
+        # Drop the reference to the call. gRPC keeps a connection open, even on a closed channel, while any of its call
+        # objects exists. This carrier may outlive its tunnel's end by hours, because a tunnel is in reference cycles.
         call = self._open_call
         if call is not None:
             self._open_call = None

@@ -29,12 +29,12 @@ class Health:
 
     def __init__(self, limits: HealthLimits) -> None:
         self._limits = limits
-        self._samples: deque[float] = deque(maxlen=63)
-        self._nonce: bytes | None = None
-        self._sent_at = 0.0
-        self._good_pings = 0
-        self.last_frame_at = 0.0
-        self.reasons: set[Degraded] = set()
+        self._samples: deque[float] = deque(maxlen=63)  # The latest round-trip times.
+        self._nonce: bytes | None = None  # Identifies the ping in flight, if there is one.
+        self._sent_at = 0.0  # When that ping was queued.
+        self._good_pings = 0  # Since the tunnel was last marked as degraded.
+        self.last_frame_at = 0.0  # The tunnel's reader sets this for every frame.
+        self.reasons: set[Degraded] = set()  # Empty while the tunnel is healthy.
 
     @property
     def awaiting_pong(self) -> bool:

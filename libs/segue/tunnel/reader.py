@@ -1,7 +1,17 @@
 """The receiving task of a tunnel: it validates frames and hands their payloads to routes.
 
+A data frame has payloads and then closes, each with the `conn_id` of a route. The id `CONTROL` stands for the tunnel
+itself, whose payloads are messages such as heartbeats. The other frames are acknowledgements, which free the send
+window of the writer task, and pings and pongs.
+
 The reader never waits for a consumer. If a route's buffer refuses a payload, that route is dropped and the others
-continue. A payload for an unknown route either opens a new route or is answered with a single close.
+continue.
+
+A payload whose id is not that of an open route is handled in one of three ways:
+
+1. If the route was closed or refused recently, it has a tombstone, and the payload is dropped.
+2. Otherwise the tunnel may accept it as the first payload of a new route.
+3. Otherwise it is answered with a close. The id gets a tombstone, so that only one close is sent.
 """
 
 from collections import OrderedDict
@@ -57,9 +67,13 @@ class Dispatcher(Protocol):
         """Handle the first payload of a new route. Return False if this end does not accept it."""
         ...
 
-    def control(self, payload: bytes) -> None: ...
+    def control(self, payload: bytes) -> None:
+        """Pass a message that belongs to no route to the application."""
+        ...
 
-    def end_route(self, route: Route, closed: Closed) -> None: ...
+    def end_route(self, route: Route, closed: Closed) -> None:
+        """End a route, and give it a tombstone."""
+        ...
 
 
 class Reader:
@@ -79,7 +93,7 @@ class Reader:
         self._config = config
         self._counters = counters
         self._health = health
-        self._entry = entry
+        self._entry = entry  # Has the tunnel's open routes by conn_id.
         self._writer = writer
         self._tunnel = tunnel
         self.sequence = ReceiveSequence(config.ack_every)
@@ -138,11 +152,12 @@ class Reader:
             route = lookup(conn_id)
             if route is not None:
                 self._tunnel.end_route(route, closed)
-        if self.sequence.needs_ack():
-            self._writer.ack(self.sequence.take_ack)
+        if self.sequence.count_data_frame():  # An acknowledgement is due.
+            self._writer.ack(self.sequence.take_ack)  # The writer task calls this when it sends the acknowledgement.
         return None
 
     def _on_unbound(self, conn_id: int, payload: bytes) -> None:
+        """Handle a payload whose id is not that of an open route."""
         tombstone = self.tombstones.get(conn_id)
         if tombstone is CloseReason.CHANNEL_CLOSED:
             self._counters.dropped["channel_closed"] += 1
@@ -154,6 +169,7 @@ class Reader:
 
     def refuse(self, conn_id: int, reason: CloseReason, detail: str) -> None:
         """Reply to a payload without a route with a close, unless too many closes are already queued."""
+        # A peer that keeps sending new ids without reading must not make the queue of closes grow without bound.
         if self._writer.waiting_closes >= self._config.tombstones + len(self._entry.routes):
             return
         self.tombstones.add(conn_id, CloseReason.NO_ROUTE)

@@ -1,11 +1,16 @@
 """Track which routes (requests) are bound to which tunnels, and clean up after every route exactly once.
 
-A route ends in two steps. `Registry.drop` synchronously stops delivery and wakes the consumer. A background task then
-removes the binding, calls `on_closed` and releases the route's `Permit`. Each route reserves its permit before it
-opens, so the permits bound the cleanup queue and cleanup can never be refused.
+A route goes through these steps:
 
-The binding lock orders new bindings against the pool's changes to the set of tunnels. It is never held across an await,
-and dropping a route or a tunnel does not need it.
+1. `reserve_permit` gives it a `Permit`, which is its place in the cleanup queue.
+2. `bind` adds it to its tunnel's `routes`, by which payloads are delivered, and to the registry's `bindings`.
+3. `drop` ends it synchronously. This removes it from `routes`, wakes its consumer, and queues its cleanup.
+4. A background task removes it from `bindings`, calls its `on_closed` and releases its permit.
+
+No route opens without a permit. The permits thus bound the cleanup queue, and a cleanup never has to be refused.
+
+The tunnel pool holds `binding_lock` while it opens a route or changes its set of tunnels, so that the two cannot
+interleave. The lock is never held across an await, and dropping a route or a tunnel does not need it.
 """
 
 import asyncio
@@ -29,7 +34,10 @@ _CLEANUP_BATCH = 256
 
 
 class TunnelEntry:
-    """The open routes of one tunnel by conn_id. Ids are unique per dialing process, so two tunnels may share one."""
+    """The open routes of one tunnel, by their id (`conn_id`).
+
+    The dialing process allocates the ids, so tunnels from two different processes may use the same id.
+    """
 
     __slots__ = ("idle_since", "routes", "tunnel_id")
 
@@ -42,13 +50,13 @@ class TunnelEntry:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The registry's resource counts. With no open routes, all but `tunnels` return to zero."""
+    """The registry's resource counts at one moment. With no open routes, all but `tunnels` return to zero."""
 
     tunnels: int
-    routes: int
-    bindings: int
+    routes: int  # Open routes.
+    bindings: int  # Open routes, and ended ones that the cleanup task has not reached yet.
     permits: int
-    cleanups: int
+    cleanups: int  # Ended routes in the cleanup queue.
 
 
 class Registry:
@@ -98,7 +106,13 @@ class Registry:
 
     def snapshot(self) -> Snapshot:
         """Return the current resource counts."""
-        return Snapshot(len(self.tunnels), self._routes, len(self.bindings), self._permits, len(self._cleanups))
+        return Snapshot(
+            tunnels=len(self.tunnels),
+            routes=self._routes,
+            bindings=len(self.bindings),
+            permits=self._permits,
+            cleanups=len(self._cleanups),
+        )
 
     async def wait_idle(self, timeout_s: float) -> None:
         """Wait until every route has ended and been cleaned up. Raises TimeoutError."""
@@ -146,7 +160,8 @@ class Registry:
 
         With `keep_inbound`, the consumer can still read the payloads that are buffered.
         """
-        if not route.finish(closed, keep_inbound):
+        was_open = route.finish(closed, keep_inbound)
+        if not was_open:
             return False
         if entry.routes.pop(route.conn_id, None) is not None:
             self._routes -= 1
@@ -164,6 +179,7 @@ class Registry:
             self.drop(entry, route, closed, keep_inbound=True, now=now)
 
     async def _run_cleanup(self) -> None:
+        """Clean up ended routes in batches: remove their bindings under the lock, and run callbacks outside it."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -177,6 +193,7 @@ class Registry:
                 await asyncio.sleep(0)
 
     def _clean_route(self, route: Route, closed: Closed) -> None:
+        # `_run_cleanup` has removed the binding already, but `__aexit__` has not.
         self.bindings.pop((route.tunnel_id, route.conn_id), None)
         if route.on_closed is not None:
             run_callback(route.on_closed, route, closed)

@@ -1,10 +1,17 @@
 """A route: the bidirectional stream of payloads for one request on a tunnel.
 
-A route has one consumer, the task that calls `receive`. Token runs need not wake that task, because it can have the
-tunnel's reader pass them to an interceptor. The two send methods differ in how they handle a full send queue:
+A route has one consumer, the task that calls `receive`. Arriving payloads wait for it in the buffer `inbound`. Waking
+that task for every token run would be slow, so it can give `receive` an interceptor: a function that the tunnel's
+reader calls directly with each payload.
+
+All routes of a tunnel share one send queue. The two send methods differ in what they do if it is full:
 
 - `try_send` raises, so that the caller can use another tunnel.
-- `post` buffers and merges on the route, and drops the route if that buffer overflows. Token streams use it.
+- `post` keeps the payload in the route's buffer `outbound`, from which the writer task takes it later. Token streams
+  use it.
+
+Each buffer is a `Channel`, which merges payloads as it fills up. The route is dropped if a buffer is full all the same
+(OVERFLOW), or has been nearly full for too long (EXPIRED).
 
 Payloads that arrived before the peer closed the route, or before the tunnel was lost, can still be read. The reason
 for the close follows them, and only DONE means that the stream is complete.
@@ -64,16 +71,17 @@ class Route:
     def __init__(
         self, conn_id: int, owner: RouteOwner, limits: ChannelLimits, merge: Merge, max_payload: int, permit: Permit
     ) -> None:
-        self.conn_id = conn_id
+        self.conn_id = conn_id  # The route's id within its tunnel.
         self._owner = owner
-        self._waiter: asyncio.Future[None] | None = None
+        self._waiter: asyncio.Future[None] | None = None  # The future that `receive` awaits.
         self._intercept: Interceptor | None = None  # Set only while `receive` waits.
         self.inbound = Channel(limits, merge, max_payload)
         self.outbound = Channel(limits, merge, max_payload)
         self.permit = permit
         # None while the route is open.
         self.closed: Closed | None = None
-        # Called exactly once by the registry's cleanup task. It must be set before the owner first awaits.
+        # Called exactly once by the registry's cleanup task. The code that gets the new route must set it before it
+        # next awaits, because the route could otherwise end and be cleaned up first.
         self.on_closed: OnClosed | None = None
 
     @property
@@ -137,7 +145,10 @@ class Route:
             self._owner.end_route(self, Closed(reason, detail))
 
     def deliver(self, payload: bytes, now: float) -> PutResult:
-        """Pass a received payload to the interceptor, or else buffer it. Called only by the tunnel's reader."""
+        """Pass a received payload to the interceptor, or else buffer it. Called only by the tunnel's reader.
+
+        An intercepted payload counts as STORED, since the reader only needs to know that it was not refused.
+        """
         waiter = self._waiter
         if self._intercept is not None and waiter is not None and not waiter.done():
             try:
@@ -151,7 +162,10 @@ class Route:
         return put
 
     def finish(self, closed: Closed, keep_inbound: bool) -> bool:
-        """Mark the route as ended, or return False if it already has. Called only by the registry."""
+        """Mark the route as ended, or return False if it already has. Called only by the registry.
+
+        With `keep_inbound`, the consumer can still read the payloads that have arrived.
+        """
         if self.closed is not None:
             return False
         self.closed = closed

@@ -1,8 +1,10 @@
 """Sequence numbers, acknowledgements and the send window for one direction of a tunnel.
 
 Frames of every kind are numbered consecutively from 1. Only data frames occupy the window until they are
-acknowledged. Acknowledgements, pings and pongs bypass it, so two full windows cannot deadlock. The receiver
-acknowledges by count alone, so `TunnelConfig` requires that a full window holds at least `ack_every` frames.
+acknowledged. Acknowledgements, pings and pongs bypass it, so two full windows cannot deadlock.
+
+The receiver acknowledges after every `ack_every` data frames, and has no timer. `TunnelConfig` therefore requires that
+a full window holds at least that many frames. Otherwise the sender would wait forever.
 """
 
 from collections import deque
@@ -20,7 +22,7 @@ class SendWindow:
         self._max_bytes = max_bytes
         self._next_seq = 1
         self._unacked: deque[tuple[int, int]] = deque()  # The number and the size of each data frame.
-        self.acked = 0
+        self.acked = 0  # The highest sequence number that the peer has acknowledged.
         self.unacked_bytes = 0
 
     def has_capacity(self) -> bool:
@@ -56,7 +58,7 @@ class ReceiveSequence:
 
     def __init__(self, ack_every: int) -> None:
         self.ack_every = ack_every
-        self.last = 0
+        self.last = 0  # The sequence number of the latest frame.
         # The number of data frames received since the last acknowledgement.
         self.unacked = 0
 
@@ -67,7 +69,7 @@ class ReceiveSequence:
             raise CorruptFrameError(kind, f"sequence {seq} after {self.last}")
         self.last = seq
 
-    def needs_ack(self) -> bool:
+    def count_data_frame(self) -> bool:
         """Count one data frame. Return True if an acknowledgement is due."""
         self.unacked += 1
         return self.unacked >= self.ack_every

@@ -3,9 +3,21 @@
 Both ends use this class. The dialing end opens routes with increasing ids (`conn_id`), and the accepting end treats a
 payload with a new highest id as a new route.
 
-`Tunnel.run` owns the reader, the writer task, and a monitor that pings the peer and drops congested routes.
-When the tunnel ends, it sends a close if it can, releases the stream and ends every route exactly once.
-Cancelling `run` does the same without the close.
+Control messages, such as heartbeats, belong to no route and use the id `CONTROL`.
+
+`Tunnel.run` owns three tasks: the reader, the writer task, and a monitor. The monitor pings the peer, and drops any
+route whose buffer has stayed nearly full (congested) for too long. A tunnel ends in three steps:
+
+1. `_end` records the first cause as a `Closed`, and tells the writer task what it must still send:
+
+       this end closes on purpose (`EXPECTED_ENDS`)   the queued payloads, and then a close
+       this end closes after a failure                only a close
+       the peer has closed (`by_peer`) or is lost     no payloads and no close
+
+2. `_close_gracefully` waits briefly until those are sent and the peer has ended the stream.
+3. `_finish` releases the stream, and ends every route exactly once.
+
+Cancelling `run` skips the second step, so no close is sent.
 """
 
 import asyncio
@@ -51,6 +63,7 @@ def _ignore_control(_tunnel: "Tunnel", _payload: bytes) -> None:
 
 
 def _check_interval_s(config: TunnelConfig) -> float:
+    """Return the monitor's interval, which is a fraction of the shortest time limit that it checks."""
     limits = config.health
     return max(
         0.01,
@@ -79,7 +92,9 @@ class Tunnel:
     """One end of a tunnel. It is inactive until `run` is awaited. `clock` returns monotonic seconds.
 
     Attributes:
-        now: Returns seconds without this process's own stalls (`segue.silence`), for the timeouts of peer and routes.
+        now: Returns seconds on a clock that stops while this process is stalled (`segue.silence`). The timeouts use it,
+            so that a stall of this process is not blamed on the peer or on a route's consumer.
+        entry: The registry's record of this tunnel, which has its open routes.
     """
 
     def __init__(
@@ -108,8 +123,8 @@ class Tunnel:
         self._highest_conn_id = 0
         self._closed: Closed | None = None
         self._running = False
-        self._stop = asyncio.Event()
-        self._connected = asyncio.Event()
+        self._stop = asyncio.Event()  # Set by `_end`.
+        self._connected = asyncio.Event()  # Set by the peer's first frame, and by `_end` so that `ready` stops waiting.
 
     @property
     def tunnel_id(self) -> int:
@@ -212,7 +227,12 @@ class Tunnel:
     # --- Called by the reader and by routes ---
 
     def accept(self, conn_id: int, payload: bytes) -> bool:
-        """Create a route for a payload with a new conn_id. Return False if the id is not acceptable here."""
+        """Create a route for a payload with a new conn_id, and pass it to the accept handler.
+
+        Returns:
+            False if the id is not acceptable here, in which case the reader must refuse it. True if the payload has
+            been dealt with, which includes a refusal because too many routes are open.
+        """
         handler = self._handlers.accept
         if handler is None or self.side is not Side.ACCEPTING or self._closed is not None:
             return False
@@ -237,10 +257,12 @@ class Tunnel:
         """End a route, and notify the peer unless the peer closed it. Idempotent."""
         if route.closed is not None:
             return
+        # The route's unsent buffer is discarded, unless this end has completed the route. `send_close` then sends it.
         if closed.by_peer or closed.reason is not CloseReason.DONE:
             self.writer.forget_blocked_route(route)
         if not closed.by_peer:
             self.writer.send_close(route.conn_id, encode_close(closed.reason, closed.detail), route)
+        # A tombstone makes the reader drop the route's late payloads without answering them.
         self._reader.tombstones.add(route.conn_id, CloseReason.CHANNEL_CLOSED)
         self._registry.drop(self.entry, route, closed, keep_inbound=closed.by_peer, now=self.now())
 
@@ -252,6 +274,7 @@ class Tunnel:
         return Route(conn_id, self, self.config.route, self._handlers.merge, limit, permit)
 
     def _end(self, closed: Closed) -> None:
+        """Begin to end the tunnel. Only the first cause counts."""
         if self._closed is not None:
             return
         self._closed = closed
@@ -288,7 +311,8 @@ class Tunnel:
         limits = self.config.health
         now = next_ping = self.now()
         while True:
-            if not self.health.check(now, self.writer.write_started):
+            is_peer_alive = self.health.check(now, self.writer.write_started)  # It may mark the tunnel as degraded.
+            if not is_peer_alive:
                 self._end(Closed(CloseReason.PEER_LOST, f"no pong or other frame for {limits.pong_timeout_s} s"))
                 return
             self._drop_congested_routes(now)
@@ -298,7 +322,7 @@ class Tunnel:
                 self.writer.ping(nonce)
                 jitter = self._random.uniform(-config.ping_jitter_s, config.ping_jitter_s)
                 next_ping = now + config.ping_interval_s + jitter
-            await self._clock.step()
+            await self._clock.step()  # Sleep until the next check.
             now = self.now()
 
     def _drop_congested_routes(self, now: float) -> None:
@@ -313,7 +337,7 @@ class Tunnel:
     async def _close_gracefully(self, reader: asyncio.Task[None], writer: asyncio.Task[None]) -> None:
         """Wait until the peer ends the stream. Leaving earlier could discard the last payloads and the close.
 
-        There is no wait for a lost peer. After a failure, the accepting end waits only for its own close.
+        There is no wait for a lost peer. After a failure, the accepting end waits only until its own close is written.
         """
         closed = self._closed
         assert closed is not None
@@ -325,12 +349,14 @@ class Tunnel:
                 if self.side is Side.ACCEPTING and closed.reason not in EXPECTED_ENDS:
                     return  # A peer that sent invalid frames must not hold on to a handler.
                 await asyncio.wait({reader})
+                # The reader stops at the peer's close or at an invalid frame. Discard the rest of the stream.
                 while await self._carrier.read() is not None:
                     pass
         except (TimeoutError, CarrierLostError):
             return
 
     def _finish(self) -> Closed:
+        """Release the stream, end all routes and tell the application. This runs even if `run` is cancelled."""
         if self._closed is None:
             # A server cancels a handler when its stream breaks, possibly before a read has shown that.
             reason = CloseReason.PEER_LOST if self.side is Side.ACCEPTING else CloseReason.SHUTDOWN

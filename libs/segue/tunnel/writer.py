@@ -1,10 +1,18 @@
-"""The writer task of a tunnel and its bounded send queue, which Telemt's runtime model calls the command channel.
+"""The writer task of a tunnel and its bounded send queue, which settings and errors also call the command channel.
 
-Senders enqueue payloads without waiting. The task packs all queued payloads and closes into one frame, so batches grow
-with load. Data frames wait for the send window; acknowledgements, pings and pongs do not.
+Senders enqueue payloads without waiting. Each has the `conn_id` of its route, or `CONTROL` for the tunnel itself. The
+task packs as many queued payloads and closes as fit into one data frame, so batches grow with load.
 
-If the queue is full, `Route.post` leaves payloads in the route's own buffer. Once the queue is empty, the task
-empties the buffers of these blocked routes in round robin. A route's close is always sent after its queued data.
+Data frames wait for the send window, which limits the frames that the peer has not acknowledged. Pongs, pings and
+acknowledgements do not wait, and go first.
+
+If the queue is full, `Route.post` leaves payloads in the route's own buffer, `outbound`, and the route is "blocked":
+
+    the queue has room    payload --> send queue ------> frame
+    the queue is full     payload --> route's buffer --> frame, once the queue is empty
+
+The blocked routes are served round robin. While there are any, the queue counts as full, so that no payload overtakes
+an earlier one of its route. A route's close is always sent after its queued data.
 """
 
 import asyncio
@@ -34,7 +42,10 @@ class BlockedRoute(Protocol):
 
 
 class _QueuedClose(NamedTuple):
-    """A close that may be sent once the tunnel has dequeued `after_payloads` payloads in all."""
+    """A close that may be sent once the tunnel has dequeued `after_payloads` payloads in all.
+
+    If 100 payloads had ever been enqueued when the route closed, its close waits until the 100th is in a frame.
+    """
 
     after_payloads: int
     conn_id: int
@@ -55,7 +66,7 @@ class WriterTask:
         self._clock = clock
         # The future that `run` awaits while there is nothing to send.
         self._idle: asyncio.Future[None] | None = None
-        self._data: deque[Item] = deque()
+        self._data: deque[Item] = deque()  # The send queue, as pairs of conn_id and payload.
         self._data_bytes = 0
         # Running totals of payloads. A close is sent once all payloads enqueued before it are dequeued.
         self._enqueued = 0
@@ -65,6 +76,7 @@ class WriterTask:
         # The space that is left in the frame that is being built.
         self._free_bytes = 0
         self._free_items = 0
+        # The nonces of the pongs and the ping to send, and the source of the number to acknowledge if that is due.
         self._pongs: deque[bytes] = deque()
         self._ping: bytes | None = None
         self._ack: Callable[[], int] | None = None
@@ -113,7 +125,10 @@ class WriterTask:
         self._wake()
 
     def send_close(self, conn_id: int, payload: bytes, route: BlockedRoute | None = None) -> None:
-        """Queue a close behind the route's data, including its buffer. The caller limits the number of closes."""
+        """Queue a close behind the route's data. The caller limits the number of closes.
+
+        If `route` is blocked, its whole buffer first moves to the send queue, even beyond the queue's limit.
+        """
         if self._ending is not None:
             return
         if route is not None and route in self._blocked_routes:
@@ -124,7 +139,7 @@ class WriterTask:
         self._wake()
 
     def forget_blocked_route(self, route: BlockedRoute) -> None:
-        """Stop draining a route's outbound buffer."""
+        """Stop sending from a route's outbound buffer."""
         self._blocked_routes.pop(route, None)
 
     @property
@@ -171,7 +186,7 @@ class WriterTask:
             elif self._ending is not None:
                 if self._notify_peer:
                     payload = encode_close(self._ending.reason, self._ending.detail)
-                    await self._write(_DATA, [], [(CONTROL, payload)])
+                    await self._write(_DATA, items=[], closes=[(CONTROL, payload)])
                 await self._carrier.finish()
                 return
             else:
@@ -193,7 +208,7 @@ class WriterTask:
         self.write_started = None
 
     def _next_frame(self) -> tuple[FrameKind, list[Item], list[Item]] | None:
-        """Dequeue the most urgent frame, or return None if nothing can be sent now."""
+        """Dequeue the most urgent frame as its kind, items and closes, or return None if nothing can be sent now."""
         if self._pongs:
             return FrameKind.PONG, [(CONTROL, self._pongs.popleft())], []
         if self._ping is not None:
@@ -216,7 +231,7 @@ class WriterTask:
         self._free_items = self._config.max_items
         self._take_closes(closes)  # Those left over from a full frame go first, so that data cannot starve them.
         self._take_data(items)
-        self._take_closes(closes)
+        self._take_closes(closes)  # Those that were waiting for the payloads just taken.
         return _DATA, items, closes
 
     def _reserve(self, size: int, count: int = 1) -> bool:
@@ -229,6 +244,7 @@ class WriterTask:
         return True
 
     def _take_closes(self, taken: list[Item]) -> None:
+        """Append to `taken` the closes that fit and whose earlier payloads have all been dequeued."""
         closes = self._closes
         while closes:
             close = closes[0]
@@ -238,6 +254,7 @@ class WriterTask:
             taken.append((close.conn_id, close.payload))
 
     def _take_data(self, taken: list[Item]) -> None:
+        """Fill the empty list `taken` with the payloads that fit: those in the queue, and then the blocked routes'."""
         data = self._data
         if self._reserve(self._data_bytes, len(data)):  # Usually the whole queue fits.
             taken += data

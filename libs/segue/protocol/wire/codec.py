@@ -1,5 +1,8 @@
 """Encodes and decodes the payloads of tunnels: router to worker (`TunnelCodec`) and ingress to router (`AttachCodec`).
 
+A payload is an envelope, `TunnelMessage` or `AttachMessage`, whose oneof holds one message. A router's answers to an
+ingress, other than token runs, are called deliveries, and are wrapped in a further envelope, `Delivery`.
+
 Invalid bytes raise `WireError`. A message of an unknown type decodes to `UnknownMessage` instead, so that different
 versions can share a tunnel during a rollout. An offer or submission with an unknown field raises
 `UnknownFieldError`, because running it without that field could give the wrong text.
@@ -39,7 +42,9 @@ _DELIVERY_FIELDS: dict[type, str] = {
 }
 _TUNNEL_TYPES = {name: kind for kind, name in _TUNNEL_FIELDS.items()}
 _DELIVERY_TYPES = {name: kind for kind, name in _DELIVERY_FIELDS.items()}
-_RUN_TAG = bytes([router_pb2.AttachMessage.RUN_FIELD_NUMBER << 3 | 2])  # A length-delimited field.
+# The first byte of an encoded token run: protobuf's tag, which is the field number and wire type 2 (length-delimited).
+# Both envelopes give the run the same field number, so that a router can forward a worker's bytes unchanged.
+_RUN_TAG = bytes([router_pb2.AttachMessage.RUN_FIELD_NUMBER << 3 | 2])
 
 
 def read_run(data: bytes) -> common_pb2.TokenRun | None:

@@ -5,6 +5,12 @@ exists on only one side fails at import.
 
 Encoding is strict: each value must have exactly its declared type, which keeps process-local objects off the wire.
 Decoding tolerates enum numbers and drops fields from newer versions, so check a request with `unknown_field` first.
+
+Three tables at the end of this file drive the loops:
+
+    _FIELDS                 By dataclass and field name: how the field is converted (its `_Layout`), and its item type.
+    _FIELDS_BY_DESCRIPTOR   The same with the field's name, by protobuf field descriptor.
+    _UNSET                  By dataclass and field name: the value that an unset protobuf field decodes to.
 """
 
 from __future__ import annotations
@@ -118,7 +124,7 @@ def from_proto(kind: type[T], message: Message, **envelope: Any) -> T:
             values[name] = _enum_member(item_type, value)
         elif layout == "messages":
             values[name] = _from_protos(item_type, value[:])
-        else:
+        else:  # A map.
             values[name] = tuple(sorted(value.items()))
     return kind(**values)
 
@@ -135,7 +141,7 @@ def _from_protos(kind: Any, protos: list[Message]) -> tuple[Any, ...]:
     for name, (layout, item_type) in _FIELDS[kind].items():
         column = map(attrgetter(name), protos)
         columns.append(map(partial(_enum_member, item_type), column) if layout == "enum" else column)
-    return tuple(map(kind, *columns))
+    return tuple(map(kind, *columns))  # Item i is built from the i-th value of every column.
 
 
 def unknown_field(message: Message) -> str:
@@ -160,6 +166,7 @@ def unknown_field(message: Message) -> str:
 
 @lru_cache(maxsize=256)
 def _enum_member(kind: type[IntEnum], number: int) -> IntEnum:
+    """Return the member with this number. An unknown one gives UNSPECIFIED or, for a `StatusCode`, INTERNAL."""
     try:
         return kind(number)
     except ValueError:
@@ -167,13 +174,16 @@ def _enum_member(kind: type[IntEnum], number: int) -> IntEnum:
 
 
 def _fill(message: Message, source: object, kind: type, path: str) -> None:
+    """Copy `source`, which must be exactly of type `kind`, into `message`. `path` names it in error messages."""
     if type(source) is not kind:
         raise LocalOnlyError(path, source)
     message.SetInParent()  # Selects the oneof case even if the message has no fields.
     unset = _UNSET[kind]
     for name, (layout, item_type) in _FIELDS[kind].items():
         value = getattr(source, name)
-        # Equality would let a zero of the wrong type pass. An unset `StatusCode` reads as INTERNAL, which is not zero.
+        # Skip a field that has its unset value. The test is for identity, because `False == 0` would let a value of
+        # the wrong type pass. Enums are never skipped, because the unset value of a `StatusCode` is INTERNAL, which is
+        # not zero and must be written.
         if value is unset[name] and layout != "enum":
             continue
         try:
@@ -207,7 +217,7 @@ def _fill_repeated(target: Any, items: tuple[Any, ...], layout: _Layout, item_ty
             index = next(index for index, item in enumerate(items) if type(item) in wrong_types)
             raise LocalOnlyError(f"{path}[{index}]", items[index])
         target.extend(items)
-    else:
+    else:  # A map, given as pairs of a token id and a bias.
         for index, pair in enumerate(items):
             if type(pair) is not tuple or tuple(map(type, pair)) not in ((int, float), (int, int)):
                 raise LocalOnlyError(f"{path}[{index}]", pair)
@@ -245,7 +255,8 @@ def _unset_values(kind: type) -> dict[str, Any]:
     for name, (layout, item_type) in _FIELDS[kind].items():
         if layout == "message":
             empty = item_type(**_unset_values(item_type))
-            values[name] = defaults[name] if defaults[name] == empty else empty  # `_fill` compares by identity.
+            # Prefer the dataclass's own default object, so that the identity test in `_fill` can skip the field.
+            values[name] = defaults[name] if defaults[name] == empty else empty
         elif layout == "enum":
             values[name] = _enum_member(item_type, 0)
         else:

@@ -22,12 +22,16 @@ def read_tokens(field: Any) -> TokenIds:
 
 
 def append_tokens(message: Message, ids: TokenIds) -> None:
-    """Append ids to `message.tokens`. The field's own `extend` takes a hundred times as long."""
+    """Append ids to `message.tokens`, by encoding them as that field and merging the bytes into the message.
+
+    The field's own `extend` takes a hundred times as long.
+    """
     tag = message.DESCRIPTOR.fields_by_name["tokens"].number << 3 | _LENGTH_DELIMITED
     message.MergeFromString(_varint(tag) + _varint(len(ids.data)) + ids.data)
 
 
 def _varint(value: int) -> bytes:
+    """Encode a protobuf varint: 7 bits per byte, lowest first, with the top bit set in all bytes but the last."""
     encoded = bytearray()
     while value > 0x7F:
         encoded.append(value & 0x7F | 0x80)
