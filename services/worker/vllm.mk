@@ -49,7 +49,7 @@ test-vllm-newest: setup $(call environment,vllm-newest)
 	@$(NEWEST_VLLM) -c 'import importlib.metadata as m; print("testing vLLM", m.version("vllm"))'
 	@SHIM_ENV=.venvs/vllm-newest SHIM_ACCEPTS_ANY_VLLM=1 $(PYTEST) -m vllm -k "not 0.32" $(ARGS)
 
-# Test each kind of model in 16 bits on CUDA, and write reports/gpu.md. The tests share the GPU, so they run in turn.
+# Test each kind of model in 16 bits on CUDA, and write reports/gpu.md. The tests share the GPU, so they run one by one.
 test-gpu:
 	@$(HAS_GPU) || { echo "nvidia-smi finds no GPU, so nothing was tested. On a CPU, run make test-full test-vllm." >&2; exit 1; }
 	@$(MAKE) --no-print-directory setup $(if $(VLLM_CUDA),$(VLLM_KERNELS))

@@ -1,4 +1,4 @@
-"""Listening time follows the wall clock, except while the process that measures it is stalled or busy."""
+"""A timeout for silence follows the wall clock, except while the process that measures it is stalled or busy."""
 
 from __future__ import annotations
 

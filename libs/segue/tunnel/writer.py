@@ -8,7 +8,7 @@ acknowledgements do not wait, and go first.
 
 If the queue is full, `Route.post` leaves payloads in the route's own buffer, `outbound`, and the route is "blocked":
 
-    the queue has room    payload --> send queue ------> frame
+    the queue has space   payload --> send queue ------> frame
     the queue is full     payload --> route's buffer --> frame, once the queue is empty
 
 The blocked routes are served round robin. While there are any, the queue counts as full, so that no payload overtakes

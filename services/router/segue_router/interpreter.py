@@ -131,7 +131,7 @@ class Interpreter:
         self._cancel_timer(timer)
         on_expiry = partial(self._on_timer, timer)
         if timer.kind is TimerKind.OFFER:
-            # This timeout counts against the worker. A `SilenceTimer` pauses while this router's event loop is stalled.
+            # This timeout counts against the worker. A `SilenceTimer` stops while this router's event loop is stalled.
             self._timers[timer] = SilenceTimer(delay_s, on_expiry)
         else:
             self._timers[timer] = asyncio.get_running_loop().call_later(delay_s, on_expiry)

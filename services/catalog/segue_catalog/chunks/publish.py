@@ -145,7 +145,7 @@ class Publisher:
                 chunk.receipts.remove(receipt)
 
     def _abandon(self, keys: Sequence[str]) -> None:
-        """Add object keys to `abandoned`, as far as it has room."""
+        """Add object keys to `abandoned`, up to its limit."""
         free_places = max(0, _MAX_ABANDONED - len(self.abandoned))
         try:
             self.abandoned.update(map(parse_key, keys[:free_places]))

@@ -157,8 +157,8 @@ class DecisionLog:
             batch = entry.key.removeprefix(prefix).decode()
             offset = int(resume_offset) if batch == resume_batch else 0
             newest_first = records[::-1]
-            room = page_size - len(response.records)
-            taken = newest_first[offset : offset + room]
+            wanted = page_size - len(response.records)
+            taken = newest_first[offset : offset + wanted]
             response.records.extend(taken)
             response.next_page_token = f"{batch}:{offset + len(taken)}"
             if len(response.records) == page_size:  # Case 1.

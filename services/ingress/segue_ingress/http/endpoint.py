@@ -11,7 +11,7 @@ If the handler raises, the endpoint reports the error in the API's format. In an
 holds:
 
 - A request slot, which is one of the ingress's `max_requests`. Meanwhile the connection is marked as `serving`, which
-  protects it from being closed to make room for a new connection.
+  protects it from being closed in favour of a new connection.
 - A tenant slot, which is one of its tenant's `concurrent_requests`.
 - A `Reservation`, which counts the bytes that the request keeps in memory. It has nothing to do with KV cache.
 

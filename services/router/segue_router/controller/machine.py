@@ -992,7 +992,7 @@ class RouterMachine:
     #        ^                  |
     #        +-----_enqueue-----+
     #
-    # `_wake_rounds` wakes one request for each free capacity slot, which is room for one more request on a worker. If
+    # `_wake_rounds` wakes one request for each free capacity slot, where a worker can take one more request. If
     # that request cannot use the capacity, `pass_slot_on` wakes the next one. Both call `_wake` synchronously.
 
     def _enqueue(

@@ -885,7 +885,7 @@ class WorkerMachine:
             self._effects.append(SetGrowthTimer(_GROWTH_RETRY_MS))
 
     def _preempt_for_starved(self, state: AssignmentState, pages: Pages) -> None:
-        """Before `state` grows, preempt answers until the starved requests that its growth would delay have room.
+        """Before `state` grows, preempt answers until the starved requests that its growth would delay can fit.
 
         Only answers that have generated their quantum are preempted, and `state` may be one of them.
         """

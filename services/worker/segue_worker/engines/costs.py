@@ -197,7 +197,7 @@ class StepCosts:
     def backlog_ms(self, backlog: Backlog) -> float:
         """Predict the time to finish the current step and all earlier prompts, with the decodes that accompany them.
 
-        Suppose that a step has room for 100 prompt tokens. Two jobs decode, one has 150 prompt tokens left, a prompt of
+        Suppose that a step can take 100 prompt tokens. Two jobs decode, one has 150 prompt tokens left, a prompt of
         120 waits, and the current step began 10 ms ago:
 
               the prefill of 150 and of 120 tokens

@@ -12,7 +12,7 @@ A job reports its progress to the page pool through `job.pages`, exactly as a re
     begin()         returns the position at which prefill starts, after the cached prefix
     prepare(end)    maps pages up to `end`, before a step
     computed(end)   lets other requests share those pages, after the step
-    max_end         is the end of the reservation; a job that reaches it pauses until the worker extends it
+    max_end         is the end of the reservation; a job that reaches it waits until the worker extends it
 """
 
 from __future__ import annotations

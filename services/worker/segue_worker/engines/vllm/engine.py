@@ -366,7 +366,7 @@ class VllmEngine(Engine):
         An image inside a pinned prefix need not be fetched.
         """
         spans = [span for span in find_image_spans(job.request.tokens) if span.end > job.computed]
-        # With sliding windows, pinning a longer prefix also pins the window at its end. The reservation has room for
+        # With sliding windows, pinning a longer prefix also pins the window at its end. The reservation includes
         # one such window, which a restore may have used already.
         has_restored = any(job.loaded.values())
         if spans and not has_restored:

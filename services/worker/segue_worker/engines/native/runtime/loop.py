@@ -18,7 +18,7 @@ The loop decides by these attributes of a `Lane`:
     start          The position at which its prefill began, after the cached prefix.
     computed       The number of its tokens that are in the KV cache.
     pending        The number of its other tokens. It is 1 during decode, and more during prefill.
-    has_capacity   Its reservation covers the next token. If not, the job pauses until `wake`.
+    has_capacity   Its reservation covers the next token. If not, the job waits for `wake`.
     ready          It has capacity, and another thread has finished its grammar's mask, if it has a grammar.
     has_started    It has been part of a step.
 

@@ -5,7 +5,7 @@ This runs in the host, the process with vLLM's scheduler. Before each step, `ser
 
 A preprocessed image takes 2 to 90 MB, however small its file is. So all jobs together hold only a few at a time, and a
 job's prefill waits before an image that is not ready. Each job's images are preprocessed in order, so a job never holds
-later images while it waits for room for an earlier one. A preprocessed image is called an input, of the vision encoder.
+later images while an earlier one waits for space. A preprocessed image is called an input, of the vision encoder.
 
 While several tenants have images, each gets one at a time, round robin. They then also alternate in vLLM's steps,
 because a job that waits for its next image leaves the rest of a step to the other jobs.
@@ -160,7 +160,7 @@ class Preprocessor:
                     image = job.spans[job.first + nth].image
                     job.inputs.append(self._thread.submit(self._preprocess, job.files[image.digest], image))
                     held += 1
-                    self._tenants.remove(job.tenant)  # The tenant has had its turn, and moves to the end.
+                    self._tenants.remove(job.tenant)  # Moving the tenant to the end gives round robin.
                     self._tenants.append(job.tenant)
 
     def _preprocess(self, file: bytes, image: Image) -> Any:

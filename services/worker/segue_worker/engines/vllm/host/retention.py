@@ -24,7 +24,7 @@ vLLM can thin out windows itself, but would then keep none inside an answer. So 
 discards the unwanted ones after each step. vLLM reuses discarded blocks first, so they displace nothing from the cache.
 
 When a job ends, the worker stores the window at the job's last full chunk. vLLM may have freed that window many tokens
-earlier, and reserving blocks for it would leave room for fewer jobs. So the window is only marked to be evicted last
+earlier, and reserving blocks for it would let fewer jobs fit. So the window is only marked to be evicted last
 (`Decision.evict_last`). If free blocks become scarce, the worker stores it without waiting for the job's end.
 """
 
