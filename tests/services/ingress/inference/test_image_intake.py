@@ -20,7 +20,7 @@ from openai.types.responses import ResponseItemList
 
 from segue.backoff import Backoff
 from segue.continuation import tenancy
-from segue.images import KEEP_IMAGES_INTERVAL_S, MAX_IMAGES, Image, ImageRule, find_runs, image_key
+from segue.images import KEEP_IMAGES_INTERVAL_S, MAX_IMAGES, Image, ImageRule, TextOnly, find_image_spans, image_key
 from segue.models.bundle import read_bundle
 from segue.token_ids import TokenIds
 from segue_catalog.errors import CatalogUnavailableError
@@ -90,7 +90,7 @@ class Served:
     async def work(self, call: RouterCall) -> None:
         request = call.submit.request
         lost = []
-        for run in find_runs(TokenIds(request.tokens))[self.cached :]:
+        for run in find_image_spans(TokenIds(request.tokens))[self.cached :]:
             stored = self.objects.get(image_key(tenancy.owner(request.tenant_salt), run.image.digest))
             if not stored or tenancy.image_digest(request.tenant_salt, stored.body) != run.image.digest:
                 lost.append(run.image.digest)
@@ -113,13 +113,13 @@ class Served:
 
     @property
     def images(self) -> list[Image]:
-        return [run.image for run in find_runs(TokenIds(self.calls[-1].prompt))]
+        return [run.image for run in find_image_spans(TokenIds(self.calls[-1].prompt))]
 
     @property
     def text(self) -> str:
         """The last prompt, with @ for each image."""
         ids = self.calls[-1].prompt
-        for run in reversed(find_runs(TokenIds(ids))):
+        for run in reversed(find_image_spans(TokenIds(ids))):
             ids[run.start : run.end] = TOKENIZER.encode("@", add_special_tokens=False).ids
         return TOKENIZER.decode(ids)
 
@@ -148,7 +148,7 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tupl
     async with running_cluster(folder, quick_takeovers=False) as cluster:
         cluster.catalog.bundles = {
             "m": [read_bundle(folder, images=RULE)],
-            "blind": [read_bundle(folder, images="why")],
+            "blind": [read_bundle(folder, images=TextOnly("why"))],
         }
         yield cluster, await cluster.add_ingress()
 
@@ -159,11 +159,12 @@ async def served(shared: tuple[Cluster, BackgroundApi], monkeypatch: pytest.Monk
     measure = ImageDecoder.measure
 
     async def record(self: ImageDecoder, file: bytes, tenant_id: str, *, decode: bool) -> tuple[int, int]:
-        served.decoded.extend([file] * decode)
+        if decode:
+            served.decoded.append(file)
         return await measure(self, file, tenant_id, decode=decode)
 
     monkeypatch.setattr(ImageDecoder, "measure", record)
-    monkeypatch.setattr(store, "_RETRY", Backoff(0, 0))
+    monkeypatch.setattr(store, "_RETRY", Backoff(initial_s=0, max_s=0))
     async with cluster.temporary_ingresses() as own_cluster:
         served = Served(own_cluster, api)
         api.harness.router.script = served.work
@@ -175,7 +176,7 @@ async def served(shared: tuple[Cluster, BackgroundApi], monkeypatch: pytest.Monk
 @pytest.mark.parametrize("api", APIS)
 async def test_images_of_users_and_tools_reach_the_prompt_and_the_bucket(served: Served, api: str) -> None:
     first = Picture()
-    second = Picture(16, 24)
+    second = Picture(width=16, height=24)
     question = {"role": "user", "content": [text("a"), first.part(api), text("b")]}
     history = [question, CALL[api], result(api, second.part(api), text("c"), first.part(api))]
     keeps = served.keeps
@@ -204,8 +205,9 @@ async def test_an_old_image_is_neither_read_nor_uploaded(
 
 
 async def test_a_new_image_is_read_from_its_text_once(served: Served) -> None:
+    picture = Picture()
     with patch.object(intake, "read_file", wraps=read_file) as read:
-        await served.post(CHAT, user(CHAT, picture := Picture()))
+        await served.post(CHAT, user(CHAT, picture))
     assert read.call_count == 1 and served.objects[picture.key].body == picture.file
 
 
@@ -235,7 +237,9 @@ async def test_tenants_share_nothing(served: Served, tmp_path: Path) -> None:
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("reason", ["damaged", "aspect ratio", "fetches nothing", "only text (why)"])
 async def test_a_bad_image_never_ends_a_conversation(served: Served, api: str, reason: str) -> None:
-    picture = Picture(804, 4) if reason == "aspect ratio" else Picture(cut_bytes=100 * (reason == "damaged"))
+    cut_bytes = 100 if reason == "damaged" else 0
+    # The sides of an image may differ by a factor of at most 200.
+    picture = Picture(width=804, height=4) if reason == "aspect ratio" else Picture(cut_bytes=cut_bytes)
     part = picture.part(api)
     model = "blind" if "only text" in reason else "m"
     if reason == "fetches nothing":
@@ -246,7 +250,10 @@ async def test_a_bad_image_never_ends_a_conversation(served: Served, api: str, r
         for path in (api, COUNTERS[api]):
             error = (await served.post(path, new, status=400, model=model)).json()["error"]
             assert reason in error["message"] and "[0].content[0]" in error["param"]
-    for history in ([new, USER], [USER, CALL[api], result(api, part)], *[[new]] * (api == MESSAGES)):
+    histories = [[new, USER], [USER, CALL[api], result(api, part)]]
+    if api == MESSAGES:  # This API refuses no image, not even in the new message.
+        histories.append([new])
+    for history in histories:
         response = await served.post(api, *history, model=model)
         assert (MEDIA_NOTE if model == "blind" else reason) in served.text and not served.images
         assert response.headers[IGNORED_FIELDS_HEADER].endswith(part["type"])
@@ -264,22 +271,22 @@ async def test_beyond_the_limit_the_oldest_images_become_notes_in_steps(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(intake, "_TOO_OLD", "old")  # Each character is a token here.
-    pictures = [Picture(8, 8) for _ in range(MAX_IMAGES + 50)]
+    pictures = [Picture(width=8, height=8) for _ in range(MAX_IMAGES + 50)]
     for picture in pictures:  # This spares the test their uploads.
         await served.cluster.catalog.bucket.put(picture.key, picture.file)
     await served.post(CHAT, user(CHAT, *pictures[:MAX_IMAGES]))
     assert len(served.images) == MAX_IMAGES
     for total in (MAX_IMAGES + 1, MAX_IMAGES + 50):
         response = await served.post(CHAT, user(CHAT, *pictures[:total]), ANSWER, USER)
-        assert served.images == [picture.image for picture in pictures[50:total]]
+        assert served.images == [picture.image for picture in pictures[50:total]]  # A step is half of the limit.
         assert response.headers[IGNORED_FIELDS_HEADER] == "messages[].content[].image_url"
-    shared_ids = find_runs(TokenIds(served.calls[-2].prompt))[-1].end
+    shared_ids = find_image_spans(TokenIds(served.calls[-2].prompt))[-1].end
     assert served.calls[-1].prompt[:shared_ids] == served.calls[-2].prompt[:shared_ids]
 
 
 @pytest.mark.parametrize("api", APIS)
 async def test_too_many_images_in_the_new_message_are_refused_like_other_media(served: Served, api: str) -> None:
-    new = user(api, *[Picture(8, 8)] * (MAX_IMAGES + 1))
+    new = user(api, *[Picture(width=8, height=8)] * (MAX_IMAGES + 1))
     reason = "its message has 101 images, and the limit is 100"
     if api == MESSAGES:
         response = await served.post(api, new)
@@ -293,7 +300,7 @@ async def test_too_many_images_in_the_new_message_are_refused_like_other_media(s
 
 @pytest.mark.parametrize("api", APIS)
 async def test_older_images_never_cost_the_new_message_any_of_its_own(served: Served, api: str) -> None:
-    new = Picture(8, 8)
+    new = Picture(width=8, height=8)
     await served.post(api, user(api, Picture()), ANSWER, user(api, *[new] * MAX_IMAGES))
     assert served.images == [new.image] * MAX_IMAGES
 
@@ -364,12 +371,12 @@ async def test_a_failed_call_is_repeated(served: Served, monkeypatch: pytest.Mon
 
     async def flaky(request: Any) -> Any:
         if next(calls) % 2 == 0:
-            raise CatalogUnavailableError("busy", 1.0)
+            raise CatalogUnavailableError("busy", retry_after_s=1.0)
         return await keep(request)
 
     monkeypatch.setattr(real.images, "keep", flaky)
     await served.post(CHAT, user(CHAT, Picture()))
-    assert next(calls) == 4
+    assert next(calls) == 4  # The question whether the image is stored, and its upload, each fail once.
 
 
 @pytest.mark.matrix
@@ -383,6 +390,7 @@ async def test_lost_bytes_are_uploaded_again_within_the_request(served: Served, 
         await served.cluster.catalog.bucket.put(picture.key, b"other")
     response = await served.post(api, user(api, picture), stream=True)
     assert '"error":{' not in response.text and served.objects[picture.key].body == picture.file
+    # The router gets the first request, the second one that finds the image lost, and its repetition.
     assert [call.prompt for call in served.calls] == [served.calls[0].prompt] * 3
     assert len({call.id for call in served.calls}) == 3
 
@@ -408,17 +416,19 @@ async def test_a_loss_in_mid_stream_is_repaired_unless_a_busy_ingress_has_freed_
     memory = harness.ingress.api.memory
 
     async def begin(call: RouterCall) -> None:
-        call.tokens([50], 0)
+        call.tokens([50], index=0)
 
     harness.router.script = begin
-    memory.add("other", busy * memory.capacity // 4)
+    used_by_others = memory.capacity // 4 if busy else 0
+    memory.add("other", used_by_others)
     try:
         stream = await harness.start_stream(messages=[user(CHAT, picture)])
     finally:
-        memory.add("other", -busy * memory.capacity // 4)
+        memory.add("other", -used_by_others)
     reserved = memory.reserved
     (lost,) = served.images
-    del served.objects[key := image_key(tenancy.owner(SALT), lost.digest)]
+    key = image_key(tenancy.owner(SALT), lost.digest)
+    del served.objects[key]
     harness.router.script = served.work
     served.calls[-1].report_lost(lost.digest)
     assert (b"service_unavailable" if busy else b"[DONE]") in await stream.aread()
@@ -562,8 +572,8 @@ async def test_images_that_fill_the_quota_are_shown_if_store_is_unset(served: Se
     assert len(set(other.images)) == len(pictures)
 
 
-async def test_truncation_weighs_images_by_their_tokens(served: Served) -> None:
-    pictures = [Picture(64, 64) for _ in range(20)]
+async def test_truncation_measures_images_by_their_tokens(served: Served) -> None:
+    pictures = [Picture(width=64, height=64) for _ in range(20)]
     history = [message for picture in pictures for message in (ANSWER, user(RESPONSES, picture))]
     await served.post(RESPONSES, *history[1:], truncation="auto")
     assert served.images[-1] == pictures[-1].image and CONTEXT / 2 < len(served.calls[-1].prompt) < CONTEXT

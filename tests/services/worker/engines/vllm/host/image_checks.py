@@ -107,7 +107,7 @@ class ImagesTest(unittest.TestCase):
         tokens = []
         for number in range(100):
             image = Image("ab" * 17, 1000 + 9 * number, 1080)
-            tokens += image.run(images.rule.tokens(image.width, image.height))
+            tokens += image.placeholder_ids(images.rule.tokens(image.width, image.height))
         jobs = [Submit(1, bytes([n]) * 32, TokenIds(tokens), len(tokens), 1, pinned_tokens=len(tokens)) for n in (0, 1)]
         with mock.patch.object(images, "_processor", None):
             first, second = (images.expand(job, {}, 2048)[1] for job in jobs)

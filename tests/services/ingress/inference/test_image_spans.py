@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from segue.images import find_runs
+from segue.images import TextOnly, find_image_spans
 from segue.models.bundle import read_bundle
 from segue.token_ids import TokenIds
 from segue_ingress.upstream import tokenizer_cache
@@ -29,7 +29,8 @@ def question(picture: Picture) -> Json:
 
 async def test_a_run_is_reported_as_ids_and_shown_as_the_marker(served: Served) -> None:
     http = served.api.harness.http
-    message = question(picture := Picture())
+    picture = Picture(width=48, height=32)
+    message = question(picture)
     fields = {"return_token_ids": True, "return_prompt_text": True, "prompt_logprobs": 1}
     chat = (await served.post(CHAT, message, **fields)).json()
     ids = served.calls[-1].prompt
@@ -40,9 +41,9 @@ async def test_a_run_is_reported_as_ids_and_shown_as_the_marker(served: Served) 
     tokenized = (
         await http.post("/tokenize", json={"model": "m", "messages": [message], "return_token_strs": True})
     ).json()
-    assert tokenized["tokens"] == ids and tokenized["token_strs"].count(None) == RULE.tokens(48, 32)
+    assert tokenized["tokens"] == ids and tokenized["token_strs"].count(None) == RULE.tokens(width=48, height=32)
     assert (await http.post("/detokenize", json={"model": "m", "tokens": ids})).json() == {"prompt": PROMPT}
-    (run,) = find_runs(TokenIds(ids))
+    (run,) = find_image_spans(TokenIds(ids))
     assert (await http.post("/detokenize", json={"model": "m", "tokens": ids[run.start + 1 :]})).status_code == 400
 
 
@@ -53,7 +54,7 @@ async def test_images_pass_through_the_tokenizers_own_process(tmp_path: Path) ->
     async with running(folder, isolated=True) as harness:
         await publish(harness, sees=[read_bundle(folder, images=RULE)])
         response = await harness.http.post("/tokenize", json={"model": "sees", "messages": [question(picture)]})
-    assert [run.image for run in find_runs(TokenIds(response.json()["tokens"]))] == [picture.image]
+    assert [run.image for run in find_image_spans(TokenIds(response.json()["tokens"]))] == [picture.image]
 
 
 async def test_a_client_cannot_send_the_ids_of_a_run(served: Served) -> None:
@@ -66,9 +67,10 @@ async def test_a_client_cannot_send_the_ids_of_a_run(served: Served) -> None:
 
 @pytest.mark.parametrize("side", ["left", "right"])
 async def test_truncation_never_cuts_a_run(served: Served, side: str) -> None:
-    await served.post(CHAT, message := question(Picture()))
+    message = question(Picture())
+    await served.post(CHAT, message)
     ids = served.calls[-1].prompt
-    (run,) = find_runs(TokenIds(ids))
+    (run,) = find_image_spans(TokenIds(ids))
     for cut in (run.start, run.start + 1, run.end - 1, run.end):
         keep = len(ids) - cut if side == "left" else cut
         await served.post(CHAT, message, truncate_prompt_tokens=keep, truncation_side=side)
@@ -79,7 +81,10 @@ async def test_truncation_never_cuts_a_run(served: Served, side: str) -> None:
 
 
 async def test_the_model_list_shows_which_models_take_images_even_after_an_eviction(folder: Path) -> None:
-    bundles = {"sees": [read_bundle(folder, images=RULE)], "blind": [read_bundle(folder, images="it has no encoder")]}
+    bundles = {
+        "sees": [read_bundle(folder, images=RULE)],
+        "blind": [read_bundle(folder, images=TextOnly("it has no encoder"))],
+    }
     async with running(folder, tokenizer_memory_bytes=1) as harness:
         await publish(harness, **bundles)
         for name in ("sees", "blind", "m"):
