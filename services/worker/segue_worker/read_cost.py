@@ -11,9 +11,10 @@ periods rather than single reads. A busy period starts with a read and ends when
     period     |-------------------------|        |--|
     intervals  | skipped | sample | sample        one sample
 
-A long period is sampled in intervals of about half a second. The first interval is skipped, because new connections
-need that time to reach their speed. An interval in which many reads failed or were cancelled is skipped too, because
-the bytes that those reads had under way never arrive.
+A sample is one measurement of bytes and time, which updates the estimate. A long period gives a sample for each
+interval of about half a second. The first interval is skipped, because new connections need that time to reach their
+speed. An interval in which many reads failed or were cancelled is skipped too, because the bytes that those reads had
+under way never arrive.
 
 A few reads cannot fill a link: one object arrives from S3 at a fraction of the rate of sixteen. So only a period with
 many reads measures the bandwidth. The time of any other period, such as a probe, counts as latency.
@@ -44,7 +45,8 @@ _MIN_READS_FOR_BANDWIDTH = 8
 _SAMPLE_INTERVAL_S = 0.5
 _MAX_FAILED_SHARE = 0.2  # An interval in which more of the reads failed is skipped.
 _DECAY = 0.8  # The share of the history that each sample keeps.
-_OUTLIER_RATIO = 3.0  # A sample counts as at most this many times its prediction, so that one stall changes little.
+_MAX_SLOWDOWN = 3.0  # A sample counts as at most this many times its prediction, so that one stall changes little.
+_RESET_SPEEDUP = 3.0  # A sample that is more than this many times as fast as the average replaces the history.
 _MIN_LATENCY_MS = 0.01
 
 
@@ -62,7 +64,7 @@ class ReadCost:
 
 
 @dataclass(eq=False, slots=True)
-class ReadSample:
+class TimedRead:
     """A read being timed.
 
     Attributes:
@@ -82,7 +84,7 @@ class ReadSample:
         return new_bytes
 
 
-class _Duration:
+class _MovingAverage:
     """A moving average of milliseconds per unit, where a unit is one read or one byte.
 
     Once its last sample has expired, the average is at most `prior_ms`.
@@ -107,15 +109,15 @@ class _Duration:
     def add(self, ms: float, units: float, now_s: float) -> None:
         """Add a sample. It replaces the history if that is old, or if the sample is much faster."""
         is_recent = now_s < self._sampled_s + MEASUREMENT_TTL_S
-        keeps_history = is_recent and _OUTLIER_RATIO * ms / units >= self._total_ms / self._total_units
+        keeps_history = is_recent and _RESET_SPEEDUP * ms / units >= self._total_ms / self._total_units
         if keeps_history:
-            kept = _DECAY
+            history_weight = _DECAY
             self._ttl_s = min(2 * self._ttl_s, MEASUREMENT_TTL_S)
         else:
-            kept = 0.0
+            history_weight = 0.0
             self._ttl_s = FIRST_SAMPLE_TTL_S
-        self._total_ms = kept * self._total_ms + ms
-        self._total_units = kept * self._total_units + units
+        self._total_ms = history_weight * self._total_ms + ms
+        self._total_units = history_weight * self._total_units + units
         self._sampled_s = now_s
 
 
@@ -124,7 +126,7 @@ class _Period:
     """A busy period so far: the reads that have started, and the totals of its finished intervals."""
 
     start_s: float = 0.0
-    reads: int = 0
+    reads_started: int = 0
     bytes: int = 0
     intervals: int = 0
 
@@ -134,7 +136,7 @@ class _Interval:
     """The current interval of a busy period: the reads that have ended in it, and the bytes that have arrived."""
 
     start_s: float = 0.0
-    reads: int = 0
+    reads_ended: int = 0
     failures: int = 0
     bytes: int = 0
 
@@ -145,10 +147,10 @@ class CostMeter:
     def __init__(self, prior: ReadCost, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._latency = _Duration(prior.latency_ms)
-        self._per_byte = _Duration(1 / prior.bytes_per_ms)
+        self._latency = _MovingAverage(prior.latency_ms)
+        self._per_byte = _MovingAverage(1 / prior.bytes_per_ms)
         self._samples = prior.samples
-        self._active: set[ReadSample] = set()
+        self._active: set[TimedRead] = set()
         self._period = _Period()
         self._interval = _Interval()
 
@@ -159,16 +161,16 @@ class CostMeter:
             return ReadCost(self._latency.mean_ms(now_s), 1 / self._per_byte.mean_ms(now_s), self._samples)
 
     @contextmanager
-    def reading(self, received: Callable[[], int] = lambda: 0) -> Iterator[ReadSample]:
+    def reading(self, received: Callable[[], int] = lambda: 0) -> Iterator[TimedRead]:
         """Time one read, which may overlap with others. `received` returns the bytes that it has got so far."""
-        read = ReadSample(received)
+        read = TimedRead(received)
         with self._lock:
             if not self._active:
                 now_s = self._clock()
                 self._period = _Period(start_s=now_s)
                 self._interval = _Interval(start_s=now_s)
             self._active.add(read)
-            self._period.reads += 1
+            self._period.reads_started += 1
         try:
             yield read
         finally:
@@ -180,17 +182,18 @@ class CostMeter:
         with self._lock:
             self._add_sample(size, ms, reads, includes_latency=True)
 
-    def _end_read(self, read: ReadSample) -> None:
+    def _end_read(self, read: TimedRead) -> None:
         self._active.remove(read)
         interval = self._interval
         interval.bytes += read.take_new_bytes()
-        interval.reads += 1
+        interval.reads_ended += 1
         if not read.bytes:
             interval.failures += 1
 
         now_s = self._clock()
-        is_due = now_s - interval.start_s >= _SAMPLE_INTERVAL_S and self._period.reads >= _MIN_READS_FOR_BANDWIDTH
-        if is_due or not self._active:
+        is_long_enough = now_s - interval.start_s >= _SAMPLE_INTERVAL_S
+        measures_bandwidth = self._period.reads_started >= _MIN_READS_FOR_BANDWIDTH
+        if (is_long_enough and measures_bandwidth) or not self._active:
             self._end_interval(now_s)
 
     def _end_interval(self, now_s: float) -> None:
@@ -204,19 +207,26 @@ class CostMeter:
 
         # A period that ends within two intervals is too short to skip the first, so it is sampled as a whole.
         if not self._active and period.intervals <= 2:
-            self._add_sample(period.bytes, (now_s - period.start_s) * 1e3, period.reads, includes_latency=True)
+            self._add_sample(period.bytes, (now_s - period.start_s) * 1e3, period.reads_started, includes_latency=True)
             return
         if period.intervals == 1:  # The connections are still speeding up.
             return
 
         # An interval with many failures is still better than no current measurement at all.
-        has_many_failures = interval.failures > _MAX_FAILED_SHARE * interval.reads
+        has_many_failures = interval.failures > _MAX_FAILED_SHARE * interval.reads_ended
         if has_many_failures and self._per_byte.is_current(now_s):
             return
-        self._add_sample(interval.bytes, (now_s - interval.start_s) * 1e3, period.reads, includes_latency=False)
+        self._add_sample(interval.bytes, (now_s - interval.start_s) * 1e3, period.reads_started, includes_latency=False)
 
     def _add_sample(self, size: int, ms: float, reads: int, *, includes_latency: bool) -> None:
-        """Update either the bandwidth or the latency, taking the current estimate of the other as given."""
+        """Update either the bandwidth or the latency, taking the current estimate of the other as given.
+
+        Args:
+            size: The bytes that have arrived.
+            ms: The time that they took.
+            reads: The reads of the busy period so far, which decide which of the two is updated.
+            includes_latency: Whether the time runs from the period's start, and so includes the wait for a first byte.
+        """
         if size <= 0 or ms <= 0:
             return
         now_s = self._clock()
@@ -228,7 +238,7 @@ class CostMeter:
         measures_bandwidth = reads >= _MIN_READS_FOR_BANDWIDTH
         average = self._per_byte if measures_bandwidth else self._latency
         if average.is_current(now_s):
-            ms = min(ms, _OUTLIER_RATIO * (latency_ms + transfer_ms))
+            ms = min(ms, _MAX_SLOWDOWN * (latency_ms + transfer_ms))
 
         if measures_bandwidth:
             # At most half of the time counts as latency, or too high a latency would imply an endless bandwidth.

@@ -79,21 +79,14 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
     with startup_phase("open storage"):
         storage = await _open_storage(settings, service, engine, catalog, worker_id)
     registration = Registration(catalog, settings.catalog, worker_id, bundle)
-    mark_unready = partial(service.set_ready, "drain requested; restart the worker to serve again")
+    mark_unready = partial(service.set_ready, unready_reason="drain requested; restart the worker to serve again")
     worker = Worker(settings, engine, storage, registration, on_drain=mark_unready)
 
-    # Hand the worker to the service, which serves its methods and drains it at shutdown.
+    # Hand the worker to the service, which serves its methods and drains it at shutdown. The Attach method carries the
+    # routers' tunnels, and `worker.attach` serves it on raw bytes instead of through the generated servicer.
     add_to_server = with_attach(worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE, worker.attach.serve)
     service.add(worker.servicer, add_to_server, SERVICE)
-
-    async def shut_down(grace_s: float) -> None:
-        if service.failed:
-            worker.attach.close(crashed=True)
-            # Do not wait for returning streams or for peers, because routers have forgotten what this worker holds.
-            worker.drainer.linger_s = 0.0
-        await worker.drain_and_disconnect(grace_s)
-
-    service.on_drain(shut_down)
+    service.on_drain(partial(_shut_down, worker, service))
     service.exits_within_grace = True  # A spot node does not wait, and a hung disk or store must not delay the exit.
     await service.enter(worker)
     service.spawn(_exit_if_hung(worker, service), "engine watchdog")
@@ -119,6 +112,16 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
     )
 
 
+async def _shut_down(worker: Worker, service: Service, grace_s: float) -> None:
+    """Drain the worker. If the service is stopping because of a failure, first close its tunnels as in a crash."""
+    if service.failed:
+        worker.attach.close(crashed=True)
+        # A drain normally stays a while longer, in case a stream comes back or a peer fetches KV cache. Neither will
+        # happen now, because routers have forgotten what this worker holds.
+        worker.drainer.linger_s = 0.0
+    await worker.drain_and_disconnect(grace_s)
+
+
 async def _start_cleaner(
     worker: Worker, service: Service, client: CatalogClient, storage: NullStorage | Storage
 ) -> None:
@@ -131,12 +134,14 @@ async def _start_cleaner(
         await _catch_up(cleaner, worker.settings)
     service.spawn(cleaner.run(), "purges and retention")
 
-    # The cleaner must catch up after a lost lease, and when the catalog announces a change. It also repeats a purge if
-    # a request that began before the purge is admitted afterwards.
+    # The cleaner must catch up after a lost lease, and when the catalog announces a change by a new cleanup version. It
+    # also repeats a purge if a request that began before the purge is admitted afterwards.
     registration.before_reregister = cleaner.refresh
     registration.on_cleanup_version = cleaner.note_version
     worker.interpreter.on_admitted = cleaner.note_request
-    # The endpoint map announces new purges too. The peer tier watches it already, if there is a peer tier.
+
+    # Each endpoint map has a cleanup version too, which `note_endpoints` passes to `on_cleanup_version`. The peer tier
+    # watches that map already, so only a worker without storage needs a watch of its own.
     if isinstance(storage, NullStorage):
         service.spawn(client.watch_endpoints(registration.note_endpoints), "endpoint watch")
     else:
@@ -208,6 +213,7 @@ def _read_bundle(settings: WorkerSettings, folder: Path | None, images: ImageRul
 async def _open_storage(
     settings: WorkerSettings, service: Service, engine: Engine, catalog: grpc.aio.Channel, worker_id: str
 ) -> NullStorage | Storage:
+    """Open the tiers that store KV cache, or return a `NullStorage`, which stores and restores nothing."""
     if settings.engine in ("echo", "remote"):  # The worker has no KV cache of theirs to store.
         return NullStorage(engine)
     # Imported here so that those engines run without the S3 client.
@@ -215,10 +221,10 @@ async def _open_storage(
     from segue_worker.kv_transfer.storage import open_storage
 
     keep_freed_memory(TRANSFER_BUFFER_BYTES)  # Makes malloc reuse transfer buffers instead of mapping new ones.
-    chosen = storage_settings(settings, engine.describe().layout, worker_id)
-    warn_of_small_ram_tier(chosen.ram_bytes, engine.describe(), engine.stats())
+    tier_settings = storage_settings(settings, engine.describe().layout, worker_id)
+    warn_of_small_ram_tier(tier_settings.ram_bytes, engine.describe(), engine.stats())
     storage = await open_storage(
-        chosen,
+        tier_settings,
         engine=engine,
         layout=engine.describe().layout,
         fingerprint=engine.describe().model.fingerprint,

@@ -33,9 +33,10 @@ LOCAL_TIERS = Group("RAM and SSD tiers")
 OBJECT_STORE = Group("Object store")
 TRANSFER = Group("Restore and checkpoint")
 
-_MACHINE_SHARE = 16
+_MACHINE_MEMORY_DIVISOR = 16
 """Without a memory limit, a worker takes 1/16 of the memory, so that the workers of eight GPUs take half."""
-_ALIAS = re.compile(r"[!-)+-~]{1,255}\*?|\*")  # Printable ASCII, with an asterisk only at the end.
+# A name with an optional final asterisk, or an asterisk alone. The ranges are printable ASCII without space and "*".
+_ALIAS = re.compile(r"[!-)+-~]{1,255}\*?|\*")
 
 
 def default_host_memory_bytes() -> int:
@@ -44,7 +45,7 @@ def default_host_memory_bytes() -> int:
     That is half of what the container's memory limit leaves now or, without a limit, a part of the machine's memory.
     """
     free = machine.memory_below_limit()
-    return machine.physical_memory() // _MACHINE_SHARE if free is None else free // 2
+    return machine.physical_memory() // _MACHINE_MEMORY_DIVISOR if free is None else free // 2
 
 
 class WorkerSettings(ServiceSettings):
@@ -221,7 +222,8 @@ class WorkerSettings(ServiceSettings):
     upload: Annotated[Literal["always", "drain"], TRANSFER] = Field(
         "always", description="When chunks go to the object store: always, or only during a drain, which a crash skips"
     )
-    # A PUT is billed like 2.6 ms of an H100, and fewer than one stored tail in twenty is ever read from the bucket.
+    # An upload costs as much money as 2.6 ms of an H100, and fewer than one stored tail in twenty is ever read from the
+    # bucket. So it pays only for a tail whose prefill takes at least 20 * 2.6 ms, which is about the default.
     min_tail_prefill_ms: Annotated[float, TRANSFER] = Field(
         50.0, ge=0, description="A tail that is computed faster than this is not uploaded, except during a drain"
     )
@@ -263,7 +265,7 @@ class WorkerSettings(ServiceSettings):
 
     @property
     def runs_vllm(self) -> bool:
-        """Whether the model runs in vLLM, whose limits replace the defaults that suit the native engine."""
+        """Whether the model runs in vLLM, as a child process or a remote server. Some defaults then differ."""
         return self.engine in ("vllm", "remote")
 
     @property
@@ -280,6 +282,7 @@ class WorkerSettings(ServiceSettings):
     @field_validator("model")
     @classmethod
     def _check_model_url(cls, value: str) -> str:
+        """Reject a URL that contains a user or a password, which later errors and logs would repeat."""
         if "://" in value and BucketModel.parse(value) is None:  # A valid prefix may contain "@".
             refuse_login(value)
         return value
@@ -298,7 +301,7 @@ class WorkerSettings(ServiceSettings):
         """A config file may give a table instead of JSON text."""
         text = value if isinstance(value, str) else json.dumps(value, default=str)
         if text:
-            check_defaults(text)
+            check_defaults(text)  # Raises ValueError unless it is a JSON object of valid template variables.
         return text
 
     @field_validator("vllm_args")
@@ -316,6 +319,7 @@ class WorkerSettings(ServiceSettings):
         if not value:
             return value
         url = urlsplit(value)
+        # `url.port` is None if the URL has no port, and raises ValueError if the port is malformed.
         is_server = url.scheme in ("http", "https") and url.hostname and url.port != 0
         if not is_server or url.query or url.fragment:
             raise ValueError("expected http://HOST:PORT or https://HOST:PORT; an API key belongs in engine_api_key")

@@ -79,17 +79,19 @@ def _check_prefix_cache(cache: PrefixCache, sequences: Collection[CachedSequence
 
     # The cache maps a hash to spans of pages, and a span to its sequences. Flatten that before comparing.
     pages = {
-        prefix_hash: {number: sequence for span in spans for number, sequence in cache._spans.get(span, {}).items()}
-        for prefix_hash, spans in cache._pages.items()
+        prefix_hash: {
+            number: sequence for span in spans for number, sequence in cache._sequences_by_span.get(span, {}).items()
+        }
+        for prefix_hash, spans in cache._spans_by_hash.items()
     }
-    if pages != expected_pages or cache._turn_ends != expected_turn_ends:
+    if pages != expected_pages or cache._turn_ends_by_parent != expected_turn_ends:
         yield "the prefix cache and the sequences list different positions"
 
-    spans_with_pages = {span for spans in cache._pages.values() for span in spans}
-    if cache._spans.keys() != spans_with_pages or not all(cache._spans.values()):
+    spans_with_pages = {span for spans in cache._spans_by_hash.values() for span in spans}
+    if cache._sequences_by_span.keys() != spans_with_pages or not all(cache._sequences_by_span.values()):
         yield "the prefix cache has a span without pages or sequences"
     for prefix in cache.advertised.changes_since(None).added:
-        if prefix.hash not in cache._pages and prefix.hash not in cache._turn_end_hashes:
+        if prefix.hash not in cache._spans_by_hash and prefix.hash not in cache._advertised_turn_ends:
             yield f"a prefix of {prefix.end} tokens is advertised but not cached"
 
 

@@ -125,7 +125,7 @@ class KVCache:
 
     def awaited_tokens(self, assignment: AssignmentId, running: Collection[AssignmentId]) -> int:
         """Return the length of the prefix that an earlier assignment in `running` is about to compute, or 0."""
-        awaited = self._pool.pending_prefix(assignment, [other for other in self._restorable if other not in running])
+        awaited = self._pool.follow_leader(assignment, [other for other in self._restorable if other not in running])
         return awaited.end if awaited else 0
 
     def begin_prefill(self, assignment: AssignmentId) -> int:

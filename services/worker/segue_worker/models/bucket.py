@@ -1,6 +1,14 @@
 """Download a model from an S3 bucket, in parallel ranges, without ever writing to the bucket.
 
-`source.open_model` calls `open_bucket` for a model named `s3://BUCKET/PREFIX`. The files are kept like this:
+For a model named `s3://BUCKET/PREFIX`, `source.open_model` calls `open_bucket`. The modules `source` and `download`
+then call the repository's methods in this order:
+
+1. `fetch`, for the configuration and the tokenizer.
+2. `free_space`, if some of the weights are not on the disk yet.
+3. `fetch`, for each missing safetensors file of the weights.
+4. `finish`, once the folder is complete.
+
+The files are kept like this:
 
     cache_dir/s3/SOURCE/      SOURCE is a hash of the model's URL
         VERSION/              the files; VERSION is a hash of the objects' names, sizes and ETags
@@ -26,6 +34,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 from segue.disk import sync_to_disk
 from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError
@@ -52,7 +61,15 @@ _COMPLETE_FILE = "complete.json"
 def open_bucket(model: BucketModel, store: S3Config, cache_dir: Path, wait_s: float, needs_weights: bool) -> Repository:
     """Return the model as the bucket has it now or, if the store is down, its last complete download.
 
-    Only a start without such a download waits `wait_s` for the store. See `BucketRepository` for the errors.
+    Args:
+        model: The bucket and the prefix.
+        store: The endpoint and the credentials of the S3 service.
+        cache_dir: Folder under which the files are kept.
+        wait_s: Seconds for which an outage is retried. A start that can use an earlier download does not wait.
+        needs_weights: Whether an earlier download counts as complete only if it has the weights.
+
+    Raises:
+        ModelError: If the objects cannot be listed, or there are none.
     """
     local = _last_complete_download(model, cache_dir, needs_weights)
     if local is not None and _is_down(model, store):
@@ -87,24 +104,29 @@ class BucketRepository(Repository):
         version = _digest([(name, item.size, item.etag) for name, item in self._objects.items()])
         sizes = {name: item.size for name, item in self._objects.items()}
         super().__init__(self.name, _versions_folder(model, cache_dir) / version, sizes)
-        self._version_lock = _lock_version(self.folder)
+        self._version_lock = _lock_version(self.folder)  # It stays locked until the process exits.
 
     def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
+        """Download one file unless it is there. `on_bytes` receives the size of each block, on any thread."""
+
         def download(file: Path) -> None:
             file.touch()
             starts = range(0, self.sizes[name], _RANGE_BYTES)
             copy_range = partial(self._copy_range, self._objects[name], file, on_bytes)
             list(self._readers.map(copy_range, starts))  # Waits for every range, and raises the first error.
 
+        # The file is written under a temporary name and then renamed. Other processes wait for it on a file lock.
         build_once(self.folder / name, download)
 
     def free_space(self, needed_bytes: int) -> None:
         """Delete this prefix's earlier versions, and then the oldest models of other prefixes until the weights fit."""
         own_versions = self.folder.parent
-        lock_files = own_versions.parent.glob("*/*.lease")
-        # This prefix's versions sort first. The version in use is among them, but its lock protects it.
-        for lock_file in sorted(lock_files, key=lambda file: (file.parent != own_versions, file.stat().st_mtime)):
-            if lock_file.parent == own_versions or shutil.disk_usage(own_versions).free < needed_bytes:
+        oldest_first = sorted(own_versions.parent.glob("*/*.lease"), key=lambda file: file.stat().st_mtime)
+        for lock_file in oldest_first:
+            if lock_file.parent == own_versions:
+                _delete_if_unused(lock_file)  # The version in use is among these, but its lock protects it.
+        for lock_file in oldest_first:
+            if lock_file.parent != own_versions and shutil.disk_usage(own_versions).free < needed_bytes:
                 _delete_if_unused(lock_file)
 
     def finish(self) -> None:
@@ -120,7 +142,7 @@ class BucketRepository(Repository):
             staged.replace(self.folder.with_name(_COMPLETE_FILE))
 
     def _other_copies(self, name: str) -> Iterable[Path]:
-        """Return the file's unfinished download, which the check of the disk space counts as stored."""
+        """Return the file's unfinished download, whose bytes `stored_bytes` counts as already on the disk."""
         return [partial_path(self.folder / name)]
 
     def _list(self, prefix: str) -> dict[str, ListedObject]:
@@ -136,7 +158,7 @@ class BucketRepository(Repository):
             listed += page
             if len(page) < LIST_PAGE_SIZE:
                 break
-        if not 0 < len(listed) < _MAX_LISTED_OBJECTS:
+        if not listed or len(listed) >= _MAX_LISTED_OBJECTS:
             raise ModelMissingError(
                 f"model '{self.name}': the prefix has {'too many' if listed else 'no'} objects",
                 "Upload the model's files under a prefix of their own (docs/models.md)",
@@ -150,10 +172,11 @@ class BucketRepository(Repository):
         end = min(start + _RANGE_BYTES, item.size)
         block = memoryview(bytearray(_BLOCK_BYTES))
 
-        def copy_rest() -> None:
+        def copy_rest(target: BinaryIO) -> None:
+            """Copy from the position of `target`, which is where any earlier attempt stopped, to `end`."""
             with _explained_errors(self.name):
                 body = self._client.download(item.key, target.tell(), end - target.tell(), etag=item.etag)
-                if body is None:
+                if body is None:  # No object has this key and ETag any more.
                     raise ModelFilesError(
                         f"{item.key} of model '{self.name}' was replaced or deleted during the download",
                         "Start again once the upload is complete, and give each version of a model its own prefix",
@@ -172,11 +195,12 @@ class BucketRepository(Repository):
 
         with file.open("r+b") as target:
             target.seek(start)
-            retry(copy_rest, self._wait_s)
+            retry(partial(copy_rest, target), self._wait_s)
 
 
 @contextmanager
 def _explained_errors(model: str) -> Iterator[None]:
+    """Turn an S3 error into a `ModelError` with a remedy. `retry` repeats only a `SourceOutageError`."""
     try:
         yield
     except StoreError as error:
@@ -229,7 +253,7 @@ def _last_complete_download(model: BucketModel, cache_dir: Path, needs_weights: 
 
 
 def _is_down(model: BucketModel, store: S3Config) -> bool:
-    """Return whether several short attempts to list the model all meet an outage. A refusal is raised."""
+    """Return whether several short attempts to list the model all meet an outage. Any other error is raised."""
     with closing(S3Client(replace(store, bucket=model.bucket), connections=1, timeout_s=_PROBE_TIMEOUT_S)) as client:
 
         def probe() -> None:

@@ -1,14 +1,15 @@
 """Download a model from the Hugging Face Hub.
 
-`source.open_model` calls `open_hub` for a model named `OWNER/NAME[@REVISION]`.
+For a model named `OWNER/NAME[@REVISION]`, `source.open_model` calls `open_hub`. The repository's `fetch` is then called
+for each small file (the configuration and the tokenizer), and for each missing shard (a safetensors file of the
+weights). `finish` is called last.
 
-Files go to the hub client's own cache, which other programs share, and the client's environment variables apply
-(HF_TOKEN, HF_HOME, HF_ENDPOINT, SSL_CERT_FILE). A finished download is recorded as the symbolic link
-`cache_dir/OWNER--NAME[@REVISION]`. The link pins the commit: later starts make no network request, and an upstream
-commit cannot invalidate the stored KV cache.
+Files go to the cache of the hub client, the `huggingface_hub` library. Other programs share that cache, and the
+client's environment variables apply (HF_TOKEN, HF_HOME, HF_ENDPOINT, SSL_CERT_FILE). `finish` records the download as
+the symbolic link `cache_dir/OWNER--NAME[@REVISION]`. The link pins the commit: later starts make no network request,
+and an upstream commit cannot invalidate the stored KV cache.
 
 The client's cache has a folder for each commit, `snapshots/COMMIT`, whose files are links into a shared `blobs` folder.
-Below, the small files are the configuration and the tokenizer, and a shard is one safetensors file of the weights.
 """
 
 from __future__ import annotations
@@ -56,7 +57,11 @@ _LOOKUP_TIMEOUT_S = 30.0
 
 
 def open_hub(model: HubModel, cache_dir: Path, wait_s: float, required: set[str], needs_weights: bool) -> Repository:
-    """Return a complete local copy of a hub model if there is one, and otherwise look the model up.
+    """Return the first of these that exists.
+
+    1. The complete copy that an earlier start has linked.
+    2. A complete copy that another program has left in the client's cache. It is then linked too.
+    3. The model on the hub, whose files have yet to be fetched.
 
     Args:
         model: The repository and revision.
@@ -93,21 +98,23 @@ class _HubRepository(Repository):
         self._model = model
         self._link = link
         self._wait_s = wait_s
-        info = self._call(
+        info = self._call_with_retries(
             lambda: HfApi().model_info(
                 model.repository, revision=model.revision, timeout=_LOOKUP_TIMEOUT_S, files_metadata=True
             )
         )
 
         root = Path(constants.HF_HUB_CACHE).expanduser() / f"models--{model.repository.replace('/', '--')}"
-        sizes = {file.rfilename: file.size or 0 for file in info.siblings or ()}
+        files = info.siblings or ()  # This is the hub's name for a commit's files.
+        sizes = {file.rfilename: file.size or 0 for file in files}
         super().__init__(str(model), root / "snapshots" / str(info.sha), sizes)
         # The client stores a large file under its hash, and links to that from each commit's folder.
-        self._blobs = {file.rfilename: root / "blobs" / file.lfs.sha256 for file in info.siblings or () if file.lfs}
+        self._blobs = {file.rfilename: root / "blobs" / file.lfs.sha256 for file in files if file.lfs}
         self._delete_broken_files(root)
 
     def _delete_broken_files(self, root: Path) -> None:
-        # The client neither continues nor deletes the downloads of a process that was killed.
+        # The client neither continues nor deletes the downloads of a process that was killed. A download that has
+        # not grown for `STALL_TIMEOUT_S` counts as one of those.
         for file in root.glob("blobs/*.incomplete"):
             with suppress(OSError):
                 if file.stat().st_mtime < time.time() - STALL_TIMEOUT_S:
@@ -123,26 +130,31 @@ class _HubRepository(Repository):
                     file.unlink(missing_ok=True)
 
     def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
+        """Download one file unless it is there. `on_bytes` receives the number of new bytes as they arrive."""
+
         def download() -> None:
             # The hook goes on the client's shared HTTP session, and thus applies to the whole process.
             hooks = get_session().event_hooks["response"]
-            if _resume_after_server_errors not in hooks:
-                hooks.append(_resume_after_server_errors)
+            if _keep_partial_file_on_server_error not in hooks:
+                hooks.append(_keep_partial_file_on_server_error)
             commit = self.folder.name
             hf_hub_download(self._model.repository, name, revision=commit, tqdm_class=_progress_bar_class(on_bytes))
             sync_to_disk(self.folder / name)
 
-        self._call(download)
+        self._call_with_retries(download)
 
     def finish(self) -> None:
         _pin_commit(self._link, self.folder)
 
     def _other_copies(self, name: str) -> Iterable[Path]:
-        """Return the file's blob, which another commit may have downloaded, and its unfinished downloads."""
+        """Return the files whose bytes `stored_bytes` counts as already on the disk.
+
+        Those are the file's blob, which may have been downloaded for another commit, and its unfinished downloads.
+        """
         blob = self._blobs.get(name)
         return blob.parent.glob(f"{blob.name}*") if blob else ()
 
-    def _call(self, request: Callable[[], T]) -> T:
+    def _call_with_retries(self, request: Callable[[], T]) -> T:
         """Call the hub, retrying outages and translating its errors."""
 
         def attempt() -> T:
@@ -159,12 +171,13 @@ def _is_intact(copy: Repository, required: set[str]) -> bool:
 
 
 def _has_weights(copy: Repository) -> bool:
-    """Return whether a copy has all shards. Without an index or a single file of weights, that cannot be known."""
+    """Return whether a copy has all shards. Only an index or `model.safetensors` can prove that."""
     if WEIGHTS not in copy.sizes and WEIGHTS_INDEX not in copy.sizes:
         return False
-    with suppress(ModelFilesError):
+    try:
         return bool(copy.shards())
-    return False
+    except ModelFilesError:  # A shard is missing, or the index is invalid.
+        return False
 
 
 def _pin_commit(link: Path, snapshot: Path) -> None:
@@ -178,7 +191,7 @@ def _pin_commit(link: Path, snapshot: Path) -> None:
         log.warning("cannot pin the model's commit; give it as OWNER/NAME@COMMIT", link=link, error=error.strerror)
 
 
-def _resume_after_server_errors(response: httpx2.Response) -> None:
+def _keep_partial_file_on_server_error(response: httpx2.Response) -> None:
     """Turn HTTP 5xx on a resumed download into a read error, after which the client keeps the partial file."""
     if response.is_server_error and "range" in response.request.headers:
         raise httpx2.ReadError(f"HTTP {response.status_code}")
@@ -200,10 +213,10 @@ def _progress_bar_class(on_bytes: Callable[[int], None]) -> type[tqdm]:
             self.n += int(n or 0)
             # Only a new maximum over all bars is reported, or bytes would count twice. The hub's Xet protocol drives
             # two bars for one file, and a retry rewinds a bar.
-            new = self.n - reported
-            if new > 0:
-                reported += new
-                on_bytes(new)
+            new_bytes = self.n - reported
+            if new_bytes > 0:
+                reported += new_bytes
+                on_bytes(new_bytes)
 
     return Bar
 

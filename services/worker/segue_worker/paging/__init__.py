@@ -4,7 +4,9 @@ Each layer group has its own pages and page tables. An assignment holds a reserv
 one `sequence.CachedSequence`. The sequence outlives the requests that computed it. `pool` draws the layout.
 
 `pool.PagePool` is the entry point and holds the only lock. It is built from these modules:
-    admission: Finds a request's cached prefix and reserves its pages, using `sizing` and `eviction`.
+    admission: Finds a request's cached prefix and reserves its pages, using `sizing`.
+    evictor: Frees pages for `admission`, in the order that `eviction` defines.
+    leaders: Finds an earlier request that is about to compute a request's prefix.
     restore: Tracks the pages that are being filled from storage.
     accounting: Owns the state, and edits the page tables of each sequence in step with the two modules below.
     allocator: The free list, states and reference counts of one layer group's pages.

@@ -1,7 +1,9 @@
 """The page pool's state, and the edits to page tables that keep its reference counts right.
 
-`pool`, `admission` and `restore` make all their changes through `PageAccounting`. A cached sequence has one page table
-per layer group, and a reservation belongs to the request that is extending a sequence (see `sequence`).
+`pool`, `admission`, `evictor` and `restore` change page tables through `PageAccounting`. A cached sequence has one page
+table per layer group, and its `end` is its number of computed tokens. A reservation belongs to the request that is
+extending a sequence, which may compute up to `max_end` tokens. A branch is a new sequence that shares the pages of
+another one's prefix.
 
 A full-attention group maps all of a reservation's pages at once. A sliding-window group keeps them as spares, which are
 reserved but in no page table, and maps them step by step. When the spares run out, it recycles a page that has left the
@@ -21,7 +23,14 @@ values for every page:
     pins             the checkpoints and copy-on-write operations that are reading it
     states           FREE, RESERVED (empty), LOADING (being restored), RESIDENT (valid), or EVICTING (given up)
 
-A sequence's `end` is its number of computed tokens, and a reservation's `max_end` is the most that it may compute.
+Three methods take pages out of a table: `unmap` clears one entry, `truncate` cuts off the end, and `trim_window` clears
+the start. They do not update the prefix cache. After changing a sequence, the caller makes the call that fits:
+
+    what has changed                               call
+    tokens were appended or computed               index_new_tokens, which may wait until the next lookup
+    only a sliding window has moved                prefix_cache.update
+    only whether a request needs it (`in_use`)     update_protection
+    the page tables, and possibly `in_use`         update_index_and_protection
 """
 
 from __future__ import annotations
@@ -94,7 +103,7 @@ class PageAccounting:
         allocator.adjust_refs(page, refs=-1, protected_refs=-int(sequence.protected))
         if allocator.refs[page]:  # Another sequence shares it.
             return False
-        return self._discard(group_id, page, recycle_to)
+        return self._drop_page(group_id, page, recycle_to)
 
     def truncate(
         self, sequence: CachedSequence, group_id: int, length: int, recycle_to: Reservation | None = None
@@ -102,16 +111,18 @@ class PageAccounting:
         """Shorten a page table to `length` entries, and return the number of pages whose contents were discarded."""
         table = sequence.tables[group_id]
         removed = table[max(length, sequence.first_mapped[group_id]) :]
-        unreferenced = self._adjust_refs(sequence, group_id, removed, change=-1)
+        unreferenced = self._count_table_entries(sequence, group_id, removed, change=-1)
         del table[length:]
-        return sum(self._discard(group_id, page, recycle_to) for page in unreferenced)
+        return sum(self._drop_page(group_id, page, recycle_to) for page in unreferenced)
 
-    def _adjust_refs(self, sequence: CachedSequence, group_id: int, entries: Sequence[int], change: int) -> list[int]:
+    def _count_table_entries(
+        self, sequence: CachedSequence, group_id: int, entries: Sequence[int], change: int
+    ) -> list[int]:
         """Count entries that enter (1) or leave (-1) a page table, and return the pages left without a reference."""
         protected_refs = change if sequence.protected else 0
         return self.allocators[group_id].adjust_table_refs(entries, refs=change, protected_refs=protected_refs)
 
-    def _discard(self, group_id: int, page: int, recycle_to: Reservation | None) -> bool:
+    def _drop_page(self, group_id: int, page: int, recycle_to: Reservation | None) -> bool:
         """Give up a page that has lost its last reference, and return whether it held KV cache."""
         allocator = self.allocators[group_id]
         state = allocator.states[page]
@@ -136,7 +147,7 @@ class PageAccounting:
         if not allocator.pins[page] and not allocator.refs[page]:
             self._recycle_or_free(group_id, page, self._recycle_after_unpin.pop((group_id, page), None))
 
-    def free_spares(self, reservation: Reservation, group_id: int, keep: int = 0) -> None:
+    def free_spare_pages(self, reservation: Reservation, group_id: int, keep: int = 0) -> None:
         """Free all but `keep` of a reservation's spare pages in one layer group."""
         spare = reservation.spare[group_id]
         while len(spare) > keep:
@@ -184,12 +195,14 @@ class PageAccounting:
         sequence.pending_checkpoints.clear()
         self.prefix_cache.remove(sequence)
 
-    def sync(self, sequence: CachedSequence) -> None:
+    # --- Updating the prefix cache and the evictable page counts ---
+
+    def update_index_and_protection(self, sequence: CachedSequence) -> None:
         """Update the prefix cache and the evictable page counts after a sequence has changed."""
         self.prefix_cache.update(sequence)
-        self.sync_protection(sequence)
+        self.update_protection(sequence)
 
-    def sync_protection(self, sequence: CachedSequence) -> None:
+    def update_protection(self, sequence: CachedSequence) -> None:
         """Update the evictable page counts if a sequence has come into use or become idle.
 
         `sequence.in_use` says whether a request needs it now. `sequence.protected` is the value last counted.
@@ -200,21 +213,28 @@ class PageAccounting:
         for allocator, table, first in zip(self.allocators, sequence.tables, sequence.first_mapped, strict=True):
             allocator.adjust_table_refs(table[first:], protected_refs=1 if sequence.protected else -1)
 
-    def index_progress(self, sequence: CachedSequence) -> None:
+    def index_new_tokens(self, sequence: CachedSequence) -> None:
         """Hash a sequence's new chunks, and add its newly computed pages to the prefix cache."""
         chunk = self.sizes.chunk
         for index in range(len(sequence.chunk_hashes), len(sequence.tokens) // chunk):
             tokens = sequence.tokens[index * chunk : (index + 1) * chunk]
             sequence.chunk_hashes.append(node_hash(sequence.parent_hash(index), tokens))
-        if sequence.known_end // self.sizes.page > sequence.indexed_pages.stop:
+        # A page can be hashed only once the engine has reported its token ids, which may lag behind `end`.
+        hashable_pages = sequence.known_end // self.sizes.page
+        if hashable_pages > sequence.indexed_pages.stop:
             self.prefix_cache.update(sequence)
 
-    def index_all_progress(self) -> None:
-        """Bring the prefix cache up to date before a lookup. The step loop leaves this work to other threads."""
+    def index_running_sequences(self) -> None:
+        """Bring the prefix cache up to date before a lookup. Recording a step as computed does not index its pages."""
         for reservation in self.reservations.values():
-            self.index_progress(reservation.sequence)
+            self.index_new_tokens(reservation.sequence)
 
     # --- Prefix sharing ---
+
+    def find_prefix(self, namespace: Namespace, tokens: Sequence[int], chunk_hashes: Sequence[str]) -> Match | None:
+        """Return the longest cached prefix without the last token, which must be computed to get its logits."""
+        self.index_running_sequences()
+        return self.prefix_cache.find(namespace.root, tokens, chunk_hashes, len(tokens) - 1)
 
     def share_prefix(self, reservation: Reservation, match: Match) -> None:
         """Branch from a cached prefix: map its pages into a reservation's empty sequence.
@@ -233,15 +253,15 @@ class PageAccounting:
                 pages.append(pop_lowest(reservation.spare[group_id]))
                 reservation.copies.append(PageCopy(group.name, original, pages[-1], partial_tokens))
                 self.pin(group.name, original)
-            # The step loop holds a reference to this list, so it is changed in place.
+            # The engine holds a reference to this list, so it is changed in place.
             sequence.tables[group_id][:] = [UNMAPPED] * first + pages
             sequence.first_mapped[group_id] = first
-            self._adjust_refs(sequence, group_id, pages, change=1)
+            self._count_table_entries(sequence, group_id, pages, change=1)
 
         if partial_tokens:
             reservation.copy_source = source
             source.pending_copies += 1
-            self.sync_protection(source)
+            self.update_protection(source)
 
         sequence.end = match.end
         reservation.cached_tokens = match.end
@@ -268,7 +288,7 @@ class PageAccounting:
         reservation.copies = []
         reservation.copy_source = None
         source.pending_copies -= 1
-        self.sync_protection(source)
+        self.update_protection(source)
 
     def map_full_attention_pages(self, reservation: Reservation) -> None:
         """Append all spare pages of the full-attention groups to their page tables."""
@@ -277,7 +297,7 @@ class PageAccounting:
                 pages = sorted(reservation.spare[group_id])
                 reservation.spare[group_id] = []
                 reservation.sequence.tables[group_id].extend(pages)
-                self._adjust_refs(reservation.sequence, group_id, pages, change=1)
+                self._count_table_entries(reservation.sequence, group_id, pages, change=1)
 
     # --- Sliding windows ---
 
@@ -305,12 +325,15 @@ class PageAccounting:
             self.add_ref(sequence, group_id, table[-1])
         return True
 
-    def free_surplus(self, reservation: Reservation, group_id: int) -> None:
+    def free_unneeded_window_pages(self, reservation: Reservation, group_id: int) -> None:
         """Free the spare and out-of-window pages that a running request will not need before its end.
+
+        For example, a request must still map 2 pages. It has 1 spare, and 4 of its pages have left the window. That is
+        3 more than it needs, so its 3 oldest pages are unmapped. Of the 4 spares that it then has, 2 are freed.
 
         Nothing is freed while the request has followers, which are other requests that wait to branch from its prefix.
         The request's next step begins before they can branch, and would otherwise discard the window that they need. A
-        follower stops counting once it has started or ended.
+        follower stops counting once it has ended, or has started and so cannot switch to another prefix.
         """
         if reservation.followers:
             followers = map(self.reservations.get, reservation.followers)
@@ -328,7 +351,7 @@ class PageAccounting:
             first_kept = first_mapped + min(recyclable, surplus)
             discarded = self.trim_window(sequence, group_id, first_kept, recycle_to=reservation)
             self.evicted_pages[EvictionReason.WINDOW] += discarded
-            self.free_spares(reservation, group_id, keep=needed)
+            self.free_spare_pages(reservation, group_id, keep=needed)
 
     def trim_idle_sequence(self, sequence: CachedSequence) -> None:
         """Free the pages that have left a sequence's windows and are not waiting to be checkpointed."""
@@ -349,7 +372,10 @@ class PageAccounting:
         return max(0, self.sizes.num_pages(reservation.max_end) - len(reservation.sequence.tables[group_id]))
 
     def first_window_page(self, sequence: CachedSequence, group_id: int) -> int:
-        """Return the first page table index that is needed to continue the sequence."""
+        """Return the first page table index that is needed to continue the sequence.
+
+        The window is measured from the last chunk boundary, and its start is rounded down to a chunk boundary too.
+        """
         return self.sizes.first_kept_page(self.groups[group_id].window, sequence.end)
 
     def _first_useful_page(self, sequence: CachedSequence, group_id: int) -> int:
@@ -365,6 +391,6 @@ class PageAccounting:
         window = self.groups[group_id].window
         page = self.sizes.page
         has_prompt_window = sequence.first_mapped[group_id] <= window_start(window, sequence.prompt_end) // page
-        next_start = min(sequence.prompt_end, sequence.end) if has_prompt_window else sequence.end
-        first_pending = min(sequence.pending_checkpoints, default=sequence.end) // page
-        return min(self.sizes.first_kept_page(window, next_start), first_pending)
+        next_turn_start = min(sequence.prompt_end, sequence.end) if has_prompt_window else sequence.end
+        first_pending_start = min(sequence.pending_checkpoints.keys(), default=sequence.end)
+        return min(self.sizes.first_kept_page(window, next_turn_start), first_pending_start // page)

@@ -11,33 +11,29 @@ sequence and copies a partial last page (copy-on-write). With 16 tokens per page
     branch          |   0   |   1   |   3   |   4   |     if it is running: page 3 starts as a copy of page 2
                     |    shared     |  own pages    |
 
-A request never runs out of pages within its reservation. A full-attention group has a page for every position up to
-`max_end`. A sliding-window group has fewer: it keeps `spare` pages outside its table, and recycles the pages that
-leave its window for its next tokens. A page that a branch shares cannot be recycled. So a branch from a running request
-reserves replacement pages, and adds them to that request's spares.
+A request never runs out of pages within its reservation, which covers the positions below `max_end`. A full-attention
+group has a page for each of them. A sliding-window group has fewer: it keeps `spare` pages outside its table, and
+recycles the pages that leave its window for its next tokens. A page that a branch shares cannot be recycled. So a
+branch from a running request reserves replacement pages, and adds them to that request's spares.
 
-A request that has not started can also wait for an earlier request, its leader, to compute a prefix that they share
-(`pending_prefix`), and then branch from it (`switch_to_longer_prefix`).
+A longer prefix may become cached while a request is queued. `switch_to_longer_prefix` then makes it branch from that.
 
 The code uses these names from `prefix_cache` and `sequence`:
 
-    Match                          a cached prefix: the first `match.end` tokens of `match.sequence`
-    sequence.end                   the number of computed tokens
-    sequence.reservation           the request that is extending the sequence, or None
-    sequence.in_use                a request extends the sequence or has yet to copy a page of it. Otherwise it is idle.
-    sequence.first_mapped          for each layer group, the table index below which pages have left the window
-    sequence.pending_checkpoints   computed ranges that are not stored yet, and would be lost in an eviction
-    sequence.purged                its tenant was purged, so no other request may use it
+    Match                        a cached prefix: the first `match.end` tokens of `match.sequence`
+    sequence.end                 the number of computed tokens
+    sequence.reservation         the request that is extending the sequence, or None
+    sequence.first_mapped        for each layer group, the table index below which pages have left the window
+    sequence.purged              its tenant was purged, so no other request may use it
+    reservation.first_own_page   the first table index that the request fills from its own pages
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-
-import numpy as np
 
 from segue.continuation.chain import node_hash
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
@@ -46,11 +42,11 @@ from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import AssignmentId
 from segue.token_ids import TokenIds
 from segue_worker.paging.accounting import PageAccounting
-from segue_worker.paging.allocator import mapped_ids
 from segue_worker.paging.errors import InsufficientPagesError, PageStateError, PrefixGoneError
-from segue_worker.paging.eviction import EvictionReason, ReloadCostFunction, eviction_order
+from segue_worker.paging.eviction import EvictionReason, ReloadCostFunction
+from segue_worker.paging.evictor import Evictor
 from segue_worker.paging.prefix_cache import Match
-from segue_worker.paging.sequence import UNMAPPED, CachedSequence, Namespace, Reservation
+from segue_worker.paging.sequence import UNMAPPED, Namespace, Reservation
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,30 +85,12 @@ class Allocation:
     chunk_hashes: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class PendingPrefix:
-    """A prefix of `end` tokens that an earlier request, the `leader`, is about to compute or restore."""
-
-    leader: AssignmentId
-    hash: str
-    end: int
-
-
-@dataclass(frozen=True, slots=True)
-class _Victim:
-    """A whole sequence to evict or, if `group_id` is set, only that layer group's out-of-window pages."""
-
-    sequence: CachedSequence
-    reason: EvictionReason
-    group_id: int | None = None
-
-
 class Admission:
     """Creates reservations and chooses the prefix that they start from. The caller holds the page pool's lock."""
 
     def __init__(self, accounting: PageAccounting, reload_cost: ReloadCostFunction) -> None:
         self._accounting = accounting
-        self._reload_cost = reload_cost
+        self._evictor = Evictor(accounting, reload_cost)
         self._groups = accounting.groups
         self._sizes = accounting.sizes
         self._prefix_cache = accounting.prefix_cache
@@ -133,8 +111,8 @@ class Admission:
             cached_tokens = self._reserve(assignment, request, chunk_hashes, match=None, now_s=now_s)
             return Allocation(cached_tokens, chunks_to_restore=(), chunk_hashes=tuple(chunk_hashes))
 
-        # The router chose this worker for a prefix. If that is gone, it should plan again.
-        match = self._find_prefix(request.namespace, request.tokens, chunk_hashes)
+        # The router chose this worker for a prefix of `min_cached_tokens`. If that is gone, the router plans again.
+        match = self._accounting.find_prefix(request.namespace, request.tokens, chunk_hashes)
         cached_tokens = match.end if match else 0
         if request.min_cached_tokens > max(cached_tokens, self._longest_admitted_prefix(chunk_hashes)):
             raise PrefixGoneError(request.min_cached_tokens, cached_tokens)
@@ -148,9 +126,10 @@ class Admission:
                 partial_tokens = match.end % self._sizes.page if match else 0
                 if match is None or not partial_tokens:
                     raise
-                # Copying a partial page protects its whole source sequence from eviction. Recompute that page instead.
-                limit = match.end - partial_tokens
-                match = self._prefix_cache.find(request.namespace.root, request.tokens, chunk_hashes, limit)
+                # Copying a partial page protects its whole source sequence from eviction. Try again with a match that
+                # ends before that page, so that prefill recomputes the page and the source can be evicted.
+                page_start = match.end - partial_tokens
+                match = self._prefix_cache.find(request.namespace.root, request.tokens, chunk_hashes, page_start)
 
     def _reserve(
         self,
@@ -167,32 +146,40 @@ class Admission:
 
         if match and match.extends_in_place:
             sequence = match.sequence
-            branch = None
+            branch_point = None
             in_place = True
         else:
             sequence = accounting.create_sequence(request.namespace, now_s)
-            branch = match
+            branch_point = match  # None if nothing is cached.
             in_place = False
+
+        # A branch that starts inside a page must copy that page from its source.
+        copy_source = branch_point.sequence if branch_point and cached_tokens % sizes.page else None
 
         # Count the pages that each layer group needs. In the module's example, the first own page is at table index 3
         # in place, but at index 2 for a branch, which needs a page for its copy of the partial page.
         first_own_page = sizes.num_pages(cached_tokens) if in_place else cached_tokens // sizes.page
-        copy_source = branch.sequence if branch and cached_tokens % sizes.page else None
         max_end = len(request.tokens) + max(1, request.max_new_tokens) - 1  # The last token needs no KV cache.
         own_pages = [sizes.pages_to_reserve(group.window, first_own_page, max_end) for group in self._groups]
-        replacements = self._count_replacements(branch)
+        replacements = self._count_replacements(branch_point)
         needed = [own + extra for own, extra in zip(own_pages, replacements, strict=True)]
 
         # Free those pages. Giving the sequence its reservation first protects it from this eviction.
         reservation = Reservation(
-            assignment, sequence, max_end, cached_tokens, in_place, first_own_page, request.recompute
+            assignment=assignment,
+            sequence=sequence,
+            max_end=max_end,
+            cached_tokens=cached_tokens,
+            in_place=in_place,
+            first_own_page=first_own_page,
+            recompute=request.recompute,
         )
         sequence.reservation = reservation
-        if branch and not copy_source:
+        if branch_point and not copy_source:
             # Share before evicting, so that one common page does not protect the rest of a long source sequence.
-            accounting.share_prefix(reservation, branch)
+            accounting.share_prefix(reservation, branch_point)
         try:
-            self._evict_until_free(needed, keep=copy_source, now_s=now_s)
+            self._evictor.evict_until_free(needed, keep=copy_source, now_s=now_s)
         except InsufficientPagesError:
             sequence.reservation = None
             if not in_place:
@@ -206,19 +193,19 @@ class Admission:
         sequence.chunk_hashes = chunk_hashes
         sequence.prompt_end = len(request.tokens)
         sequence.last_used_s = now_s
-        if branch:
-            self._give_replacements(branch, replacements)
-            if copy_source:  # Such a branch can share only now, because the copy's target is one of the new pages.
-                accounting.share_prefix(reservation, branch)
+        if branch_point:
+            self._give_replacements(branch_point, replacements)
+            if copy_source:  # Sharing had to wait, because the copy's target is one of the new pages.
+                accounting.share_prefix(reservation, branch_point)
         accounting.map_full_attention_pages(reservation)
-        accounting.sync(sequence)  # Updates the prefix cache, and the count of evictable pages.
+        accounting.update_index_and_protection(sequence)
         return cached_tokens
 
     def grow(self, reservation: Reservation, output_tokens: int, now_s: float) -> None:
         """Extend a reservation to this much output, or raise `InsufficientPagesError` and change nothing."""
         max_end = max(reservation.max_end, reservation.sequence.prompt_end + output_tokens - 1)
         needed = [self._pages_to_grow(reservation, group_id, max_end) for group_id in range(len(self._groups))]
-        self._evict_until_free(needed, keep=None, now_s=now_s)
+        self._evictor.evict_until_free(needed, keep=None, now_s=now_s)
         for spare, pages in zip(reservation.spare, self._accounting.allocate(needed), strict=True):
             spare.extend(pages)
         self._accounting.map_full_attention_pages(reservation)
@@ -236,11 +223,6 @@ class Admission:
             recyclable = sum(page != UNMAPPED and refs[page] == 1 for page in own_pages)
         needed = self._sizes.pages_to_reserve(window, len(table), max_end, recyclable)
         return max(0, needed - len(reservation.spare[group_id]))
-
-    def _find_prefix(self, namespace: Namespace, tokens: Sequence[int], chunk_hashes: Sequence[str]) -> Match | None:
-        """Return the longest cached prefix without the last token, which must be computed to get its logits."""
-        self._accounting.index_all_progress()
-        return self._prefix_cache.find(namespace.root, tokens, chunk_hashes, len(tokens) - 1)
 
     def _longest_admitted_prefix(self, chunk_hashes: Sequence[str]) -> int:
         """Return the tokens, in whole chunks, that a prompt shares with any admitted request, computed or not."""
@@ -276,180 +258,58 @@ class Admission:
             return shortened, chunks
         return match, ()
 
-    def _count_replacements(self, branch: Match | None) -> list[int]:
+    def _count_replacements(self, branch_point: Match | None) -> list[int]:
         """Return, for each layer group, the pages that a branch must give to the request running on its source."""
         counts = [0] * len(self._groups)
-        running = branch.sequence.reservation if branch else None
-        if branch is None or running is None:
+        running = branch_point.sequence.reservation if branch_point else None
+        if branch_point is None or running is None:
             return counts
 
         for group_id in self._accounting.window_group_ids:
             # Replace the running request's own pages that the branch shares, but no more than it would have recycled.
-            first = max(self._accounting.first_shared_page(branch, group_id), running.first_own_page)
-            shared = self._sizes.num_pages(branch.end) - first
+            first = max(self._accounting.first_shared_page(branch_point, group_id), running.first_own_page)
+            shared = self._sizes.num_pages(branch_point.end) - first
             to_be_recycled = self._accounting.pages_left_to_map(running, group_id) - len(running.spare[group_id])
             counts[group_id] = max(0, min(shared, to_be_recycled))
         return counts
 
-    def _give_replacements(self, branch: Match, counts: Sequence[int]) -> None:
-        running = branch.sequence.reservation
+    def _give_replacements(self, branch_point: Match, counts: Sequence[int]) -> None:
+        """Allocate the replacement pages, as spares of the request that is running on the branch's source."""
+        running = branch_point.sequence.reservation
         if running:
             for spare, pages in zip(running.spare, self._accounting.allocate(counts), strict=True):
                 spare.extend(pages)
 
-    # --- Evicting ---
-
-    def _evict_until_free(self, needed: Sequence[int], keep: CachedSequence | None, now_s: float) -> None:
-        """Evict sequences other than `keep` until each layer group has its `needed` pages free."""
-        accounting = self._accounting
-        for victim in self._plan_eviction(needed, keep, now_s):
-            sequence = victim.sequence
-            group_id = victim.group_id
-            if group_id is None:
-                accounting.evict(sequence, victim.reason)
-            else:
-                discarded = accounting.trim_window(sequence, group_id, accounting.first_window_page(sequence, group_id))
-                accounting.evicted_pages[victim.reason] += discarded
-                accounting.sync(sequence)
-
-    def _plan_eviction(self, needed: Sequence[int], keep: CachedSequence | None, now_s: float) -> list[_Victim]:
-        """Simulate evictions until they free enough pages, so that a request that cannot fit evicts nothing."""
-        allocators = self._accounting.allocators
-        missing = [count - allocator.num_free for count, allocator in zip(needed, allocators, strict=True)]
-        if max(missing) <= 0:
-            return []
-
-        plan: list[_Victim] = []
-        # A page's users are the page tables that map it and the copies that read it. It is freed when the last one
-        # goes. `users()` returns a new array, so counting down changes nothing in the allocators.
-        users = [allocator.users() for allocator in allocators]
-        # The planned start of each trimmed page table, by (sequence, group id).
-        trimmed_to: dict[tuple[CachedSequence, int], int] = {}
-        for victim in self._candidates(tuple(missing), keep, now_s):
-            plan.append(victim)
-            for group_id, entries in self._pages_of(victim, trimmed_to):
-                pages = mapped_ids(entries)
-                users[group_id][pages] -= 1
-                missing[group_id] -= int(np.count_nonzero(users[group_id][pages] == 0))
-            if max(missing) <= 0:
-                return plan
-        raise InsufficientPagesError(
-            {allocator.group: count for allocator, count in zip(allocators, needed, strict=True)},
-            {allocator.group: allocator.num_free for allocator in allocators},
-            {allocator.group: allocator.num_evictable for allocator in allocators},
-        )
-
-    def _candidates(self, missing: Sequence[int], keep: CachedSequence | None, now_s: float) -> Iterator[_Victim]:
-        """Yield the possible evictions in order of preference, given the pages that each layer group is `missing`."""
-        sequences = [sequence for sequence in self._accounting.sequences.values() if sequence is not keep]
-        idle = eviction_order((sequence for sequence in sequences if not sequence.in_use), now_s, self._reload_cost)
-
-        # First, idle sequences that have nothing left to store.
-        yield from (_Victim(sequence, EvictionReason.CAPACITY) for sequence in idle if not sequence.pending_checkpoints)
-
-        # Next, the pages outside a sliding window that are kept only for a pending checkpoint.
-        short_groups = [group_id for group_id in self._accounting.window_group_ids if missing[group_id] > 0]
-        for sequence in sequences:
-            if sequence.pending_checkpoints and sequence.reservation is None:
-                yield from (_Victim(sequence, EvictionReason.PRESSURE, group_id) for group_id in short_groups)
-
-        # Last, whole sequences with pending checkpoints.
-        yield from (_Victim(sequence, EvictionReason.PRESSURE) for sequence in idle if sequence.pending_checkpoints)
-
-    def _pages_of(
-        self, victim: _Victim, trimmed_to: dict[tuple[CachedSequence, int], int]
-    ) -> Iterator[tuple[int, list[int]]]:
-        """Yield the table entries that an eviction would unmap, by group id.
-
-        A plan may first trim a sequence's window and later evict the whole sequence. So each trim is recorded in
-        `trimmed_to`, and its entries are not yielded again.
-        """
-        sequence = victim.sequence
-        for group_id, table in enumerate(sequence.tables):
-            start = max(sequence.first_mapped[group_id], trimmed_to.get((sequence, group_id), 0))
-            if victim.group_id is None:
-                yield group_id, table[start:]
-            elif victim.group_id == group_id:
-                end = self._accounting.first_window_page(sequence, group_id)
-                trimmed_to[sequence, group_id] = end
-                yield group_id, table[start:end]
-
     # --- Reusing a prefix that is computed after admission ---
-
-    def pending_prefix(self, reservation: Reservation, ignore: Collection[AssignmentId]) -> PendingPrefix | None:
-        """Return the longest prefix worth waiting for: an earlier request shares it, and it is not cached yet.
-
-        This also adds the request to the leader's `followers`, for which the leader keeps its sliding windows mapped.
-        """
-        sequence = reservation.sequence
-        chunk = self._sizes.chunk
-        hashes = sequence.chunk_hashes[: (len(sequence.tokens) - 1) // chunk]
-
-        # Find the leader: the earlier request that shares the most chunks, and has not computed them yet.
-        leader = None
-        num_chunks = sequence.end // chunk  # The count to beat: at first, the chunks that the request has already.
-        end = 0
-        for assignment, earlier in self._accounting.reservations.items():
-            if earlier is reservation or num_chunks >= len(hashes):  # Reservations are in order of admission.
-                break
-            other = earlier.sequence
-            if len(other.chunk_hashes) <= num_chunks or other.chunk_hashes[num_chunks] != hashes[num_chunks]:
-                continue  # It shares no more chunks than the best leader so far.
-            shared_chunks = common_chunks(other.chunk_hashes, hashes)
-            shared_end = self._extend_by_common_pages(sequence, other, shared_chunks * chunk)
-            if other.end < shared_end and assignment not in ignore and not other.purged:
-                leader = assignment
-                num_chunks = shared_chunks
-                end = shared_end
-        if leader is None:
-            return None
-
-        # Another sequence may have the whole prefix already.
-        match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
-        if match and match.end >= end:
-            return None
-
-        self._accounting.reservations[leader].followers.add(reservation.assignment)
-        parent = hashes[num_chunks - 1]
-        tail = sequence.tokens[num_chunks * chunk : end]
-        return PendingPrefix(leader, node_hash(parent, tail) if tail else parent, end)
 
     def switch_to_longer_prefix(self, reservation: Reservation) -> None:
         """Rebase a request that has not started onto a longer cached prefix, if that needs no eviction."""
         accounting = self._accounting
         sequence = reservation.sequence
-        match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
+        match = accounting.find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
         if match is None or match.end <= sequence.end or match.sequence is sequence:
             return
 
         replacements = self._count_replacements(match)
-        if any(
-            count > allocator.num_free for count, allocator in zip(replacements, accounting.allocators, strict=True)
-        ):
-            return
+        for count, allocator in zip(replacements, accounting.allocators, strict=True):
+            if count > allocator.num_free:
+                return
         self._give_replacements(match, replacements)
 
         # Empty the request's page tables, and then branch from the longer prefix.
         accounting.finish_copies(reservation)
         first_own_page = match.end // self._sizes.page
         for group_id, group in enumerate(self._groups):
-            # The request's own pages become spares again. The pages that it only shared do not.
+            # The first cut makes the request's own pages spares again. The second drops the pages that it only shared.
             accounting.truncate(sequence, group_id, reservation.first_own_page, recycle_to=reservation)
             accounting.truncate(sequence, group_id, 0)
             needed = self._sizes.pages_to_reserve(group.window, first_own_page, reservation.max_end)
-            accounting.free_spares(reservation, group_id, keep=needed)
+            accounting.free_spare_pages(reservation, group_id, keep=needed)
 
         reservation.first_own_page = first_own_page
         accounting.share_prefix(reservation, match)
         accounting.map_full_attention_pages(reservation)
-        accounting.sync(sequence)
-
-    def _extend_by_common_pages(self, sequence: CachedSequence, other: CachedSequence, end: int) -> int:
-        """Extend a common prefix of `end` tokens by whole pages, stopping before the last token of `sequence`."""
-        page = self._sizes.page
-        while end + page < len(sequence.tokens) and sequence.tokens[end : end + page] == other.tokens[end : end + page]:
-            end += page
-        return end
+        accounting.update_index_and_protection(sequence)
 
 
 def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:

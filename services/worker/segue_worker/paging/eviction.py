@@ -1,6 +1,6 @@
 """The eviction policy of the device's KV cache: which cached sequences lose their pages first.
 
-`admission` evicts idle sequences in this order when a request needs pages. A sequence's score is `idle time * pages
+`evictor` evicts idle sequences in this order when a request needs pages. A sequence's score is `idle time * pages
 held / time to restore or recompute it`. Large and long-idle sequences go first, and so do stored ones, because
 restoring is usually cheaper than prefill.
 """

@@ -1,6 +1,7 @@
 """The page pool: the thread-safe entry point to KV cache allocation and prefix caching.
 
 The native and echo engines keep their page bookkeeping here. The pool hands out page ids, and never touches tensors.
+An engine's step loop is the code that runs its forward passes, which are called steps.
 
 Each layer group has its own pages. A `CachedSequence` is a list of tokens with one page table per layer group. An
 assignment holds a `Reservation`, with which it extends one sequence. Afterwards the sequence stays cached until it is
@@ -28,18 +29,19 @@ These attributes of a sequence decide what the pool does:
     announced_tail_end   the same for tails
     durable_end          the end of the prefix that is known to be stored, which makes eviction cheaper
 
-`PageAccounting` holds the sequences, reservations and pages. After a sequence has changed, its `sync` and
-`index_progress` methods bring the prefix cache up to date.
+`PageAccounting` holds the sequences, reservations and pages. A reservation's spare pages are those that are in no page
+table yet. A method that changes a sequence also brings the prefix cache up to date, except for `computed`. Its pages
+are indexed by the next `append_tokens` or lookup, so that the step loop does not have to hash them.
 
 One assignment makes these calls:
 
     reserve                                     sets aside pages for the prompt and the beginning of the output
     plan_restore, mark_loaded, finish_restore   only if stored chunks extend the cached prefix
-    pending_prefix                              asks whether to wait for another request that computes the same prefix
+    follow_leader                               asks whether to wait for another request that computes the same prefix
     begin                                       when the scheduler starts the request
     prepare, computed, append_tokens            before and after each step
     grow                                        sets aside pages for more output
-    release                                     frees the unused pages
+    release                                     frees the unused pages, and keeps the computed ones cached
 
 `append_tokens` and `release` announce each chunk that has become ready to store, by returning a `CheckpointRange`. The
 range is pending until the checkpointer calls `settle_checkpoint`. Meanwhile the checkpointer may copy its pages,
@@ -61,11 +63,12 @@ from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import AssignmentId, Pages
 from segue.token_ids import TokenIds
 from segue_worker.paging.accounting import PageAccounting
-from segue_worker.paging.admission import Admission, Allocation, AllocationRequest, PendingPrefix
+from segue_worker.paging.admission import Admission, Allocation, AllocationRequest
 from segue_worker.paging.advertised import ResidencyUpdate
 from segue_worker.paging.allocator import PageState
 from segue_worker.paging.errors import PageStateError, UnknownReservationError
 from segue_worker.paging.eviction import EvictionReason, ReloadCostFunction, default_reload_cost
+from segue_worker.paging.leaders import PendingPrefix, find_pending_prefix
 from segue_worker.paging.ranges import CheckpointRange
 from segue_worker.paging.restore import RestoreTracker
 from segue_worker.paging.sequence import CachedSequence, Capture, Reservation
@@ -132,11 +135,11 @@ class PagePool:
             accounting = self._accounting
             reservation = self._reservation(assignment)
             sequence = reservation.sequence
-            added_nothing = not reservation.in_place and sequence.end == reservation.cached_tokens
+            is_unused_new_sequence = not reservation.in_place and sequence.end == reservation.cached_tokens
 
             accounting.finish_copies(reservation)  # Unpins the source of a copy-on-write that was never made.
             del accounting.reservations[assignment]
-            accounting.index_progress(sequence)
+            accounting.index_new_tokens(sequence)
 
             # Cut the sequence back to its computed tokens, and free the pages beyond them.
             sequence.end = sequence.known_end
@@ -146,24 +149,24 @@ class PagePool:
             sequence.last_used_s = now_s
             for group_id in range(len(self.groups)):
                 accounting.truncate(sequence, group_id, self.sizes.num_pages(sequence.end))
-                accounting.free_spares(reservation, group_id)
+                accounting.free_spare_pages(reservation, group_id)
 
             if sequence.purged:
                 accounting.evict(sequence, EvictionReason.PURGE)
                 return ()
-            if added_nothing or sequence.end == 0:
+            if is_unused_new_sequence or sequence.end == 0:
                 accounting.evict(sequence, EvictionReason.UNUSED)
                 return ()
 
             # Keep it cached for the conversation's next turn.
             ranges = (*self._announce_chunks(sequence, assignment), *self._announce_tail(sequence, assignment))
-            self._prefix_cache.add_turn_end(sequence)
+            self._prefix_cache.add_turn_end(sequence)  # Lets a prompt match up to this end, even inside a page.
             accounting.trim_idle_sequence(sequence)  # Frees the pages that have left a sliding window.
-            accounting.sync(sequence)
+            accounting.update_index_and_protection(sequence)
             return ranges
 
     def discard(self, assignment: AssignmentId, now_s: float) -> None:
-        """Release a reservation without caching or checkpointing its tokens."""
+        """End a reservation like `release`, but checkpoint nothing more, and evict its sequence if that is idle."""
         with self._lock:
             sequence = self._reservation(assignment).sequence
             for token_range in self.release(assignment, now_s):
@@ -202,8 +205,7 @@ class PagePool:
     def mark_loaded(self, assignment: AssignmentId, chunk: ChunkPages) -> bool:
         """Record that a chunk's pages are filled. Return False if its restore or reservation had already ended."""
         with self._lock:
-            skipped_pages = self._restores.mark_loaded(self._accounting.reservations.get(assignment), chunk)
-            return skipped_pages == 0
+            return self._restores.mark_loaded(self._accounting.reservations.get(assignment), chunk)
 
     def finish_restore(self, assignment: AssignmentId, end: int) -> int:
         """End a restore. Return `end` if every layer group is loaded up to there, or else the earlier prefix length."""
@@ -214,18 +216,24 @@ class PagePool:
 
     # --- Prefill coalescing ---
 
-    def pending_prefix(self, assignment: AssignmentId, ignore: Collection[AssignmentId] = ()) -> PendingPrefix | None:
+    def follow_leader(self, assignment: AssignmentId, ignore: Collection[AssignmentId] = ()) -> PendingPrefix | None:
         """Return the longest prefix that the request could reuse by delaying `begin`, if there is one.
 
         The request that is about to compute the prefix is the leader. A leader must have been admitted earlier, so that
-        waits form no cycle, and must not be in `ignore`. Only a request that has not started can wait.
+        waits form no cycle, and must not be in `ignore`. A request cannot switch to another prefix, and so does not
+        wait, if it is restoring, has computed tokens, extends a sequence in place, or must recompute its whole prompt.
 
         The call also registers this request as a follower of the leader. A leader keeps the pages that leave its
         sliding windows for its followers, unless it needs them for its own next tokens.
         """
         with self._lock:
             reservation = self._reservation(assignment)
-            return self._admission.pending_prefix(reservation, ignore) if reservation.can_switch_prefix else None
+            if not reservation.can_switch_prefix:
+                return None
+            prefix = find_pending_prefix(self._accounting, reservation, ignore)
+            if prefix is not None:
+                self._accounting.reservations[prefix.leader].followers.add(assignment)
+            return prefix
 
     def followers_to_recheck(self, followers: Mapping[AssignmentId, PendingPrefix]) -> list[AssignmentId]:
         """Return the waiting requests whose prefix is now cached, or whose leader has passed it, ended or was purged.
@@ -233,7 +241,7 @@ class PagePool:
         A leader can pass a prefix without leaving it cached, if it has to recycle the pages of its sliding window.
         """
         with self._lock:
-            self._accounting.index_all_progress()
+            self._accounting.index_running_sequences()
             return [assignment for assignment, prefix in followers.items() if not self._is_still_pending(prefix)]
 
     def _is_still_pending(self, prefix: PendingPrefix) -> bool:
@@ -283,7 +291,7 @@ class PagePool:
             for group_id in self._accounting.window_group_ids:
                 if self._accounting.extend_window(reservation, group_id, end):
                     changed.append(self.groups[group_id].name)
-                self._accounting.free_surplus(reservation, group_id)
+                self._accounting.free_unneeded_window_pages(reservation, group_id)
 
             # Prefill can no longer start at the positions whose windows were unmapped.
             if reservation.sequence.first_mapped != first_mapped:
@@ -309,13 +317,15 @@ class PagePool:
         with self._lock:
             sequence = self._reservation(assignment).sequence
             sequence.tokens.extend(tokens)
-            self._accounting.index_progress(sequence)
+            self._accounting.index_new_tokens(sequence)
             return self._announce_chunks(sequence, assignment)
 
     # --- Checkpoints ---
 
     def begin_capture(self, token_range: CheckpointRange) -> Capture | None:
-        """Pin the pages of a pending range until `end_capture`. Return None if it was evicted, superseded or settled.
+        """Pin the pages of a pending range until `end_capture`. Return None if it is no longer pending.
+
+        That happens if it was evicted or settled, or if a longer range with the same start has replaced it.
 
         Raises:
             PageStateError: If the model has a sliding window and the sequence is already being captured. A reservation
@@ -368,7 +378,7 @@ class PagePool:
                 sequence.durable_end = max(sequence.durable_end, token_range.end)
             if sequence.reservation is None:
                 self._accounting.trim_idle_sequence(sequence)
-            self._accounting.sync(sequence)
+            self._accounting.update_index_and_protection(sequence)
 
     def backfill(self, failed: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
         """Announce a sequence's ranges up to `failed` again, after the checkpointer found a parent of it missing.
@@ -380,7 +390,7 @@ class PagePool:
         with self._lock:
             sequence = self._accounting.sequences.get(failed.sequence_id)
             chunk = self.sizes.chunk
-            # A pending range at the same position supersedes the failed one.
+            # A range that is pending at the same position has replaced the failed one.
             if sequence is None or sequence.purged or failed.start in sequence.pending_checkpoints:
                 return []
 
@@ -389,8 +399,8 @@ class PagePool:
             hashes = (*sequence.chunk_hashes[: failed.start // chunk], failed.hash)
             return [
                 self._announce(sequence, failed.assignment, start, min(start + chunk, failed.end))
-                for start, digest in zip(range(0, failed.end, chunk), hashes, strict=True)
-                if start not in sequence.pending_checkpoints and digest not in skip
+                for start, range_hash in zip(range(0, failed.end, chunk), hashes, strict=True)
+                if start not in sequence.pending_checkpoints and range_hash not in skip
             ]
 
     def _sequence_of_pending(self, token_range: CheckpointRange) -> CachedSequence | None:
@@ -451,9 +461,12 @@ class PagePool:
             return {reason.value: count for reason, count in self._accounting.evicted_pages.items() if count}
 
     def changes_since(self, version: int | None) -> ResidencyUpdate:
-        """Return the changes to the advertised prefixes after `version`, or a snapshot if it is None or too old."""
+        """Return the changes after `version` to the cached prefixes that heartbeats report to routers.
+
+        The result lists all of those prefixes instead if `version` is None or too old.
+        """
         with self._lock:
-            self._accounting.index_all_progress()
+            self._accounting.index_running_sequences()
             return self._prefix_cache.advertised.changes_since(version)
 
     def inflight_prefixes(self) -> list[InflightPrefix]:
@@ -463,7 +476,7 @@ class PagePool:
         """
         prefixes: dict[str, InflightPrefix] = {}
         with self._lock:
-            self._accounting.index_all_progress()
+            self._accounting.index_running_sequences()
             for reservation in self._accounting.reservations.values():
                 sequence = reservation.sequence
                 if sequence.purged:

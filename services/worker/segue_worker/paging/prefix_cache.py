@@ -14,15 +14,17 @@ For example, with pages of 16 tokens, after a request has left a sequence of 300
     299                    288       a page boundary
     10                     nothing
 
-A hash only finds candidates; the tokens are always compared.
+A hash only finds possible matches. Their tokens are always compared with the prompt's.
 
 To keep the index small, a sequence is entered once per chunk instead of once per page. Such an entry is a span: the
 sequence's consecutive indexed pages within one chunk. Sequences with a common prefix have equal spans there, and share
 the entries that lead from page hashes to those spans. With 16 pages per chunk, the sequence above has two spans:
 
-    table indices   page boundaries     a lookup goes
-    0-15            16, 32, ... 256     from a boundary's hash (`_pages`) to its spans, and from those (`_spans`)
-    16-17           272, 288            to the sequences
+    table indices   page boundaries
+    0-15            16, 32, ... 256
+    16-17           272, 288
+
+A lookup goes from a boundary's hash to the spans that contain it, and from those to their sequences.
 
 The cache keeps three attributes of each sequence up to date:
 
@@ -33,7 +35,8 @@ The cache keeps three attributes of each sequence up to date:
 It reads `known_end`, the number of computed tokens whose ids are known, and `first_mapped`, each layer group's table
 index below which pages have left the sliding window. A `purged` sequence belongs to a purged tenant.
 
-Routers are told only some of these positions (see `advertised`), with the ends of turns rounded down to 16 tokens.
+Heartbeats advertise only some of these positions to routers: the ends of chunks, the ends of turns rounded down to 16
+tokens, and a few page boundaries of each request, such as those near the end of its prompt.
 """
 
 from __future__ import annotations
@@ -77,22 +80,24 @@ class PrefixCache:
         self._sizes = sizes
         self._chunking = Chunking(sizes.chunk, sizes.page)
         self.advertised = AdvertisedPrefixes(sizes.chunk)
-        # Span -> sequence id -> sequence.
-        self._spans: dict[_SpanKey, dict[int, CachedSequence]] = {}
-        # Hash of a page boundary -> the spans that contain it.
-        self._pages: dict[str, set[_SpanKey]] = {}
-        # Hash of the preceding chunk -> (sequence id, position) -> sequence.
-        self._turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
-        # For sequences whose window has moved: hash of the chunk before their first indexed page -> sequence ids.
+
+        # The page boundaries. Each span's sequences are keyed by their id.
+        self._spans_by_hash: dict[str, set[_SpanKey]] = {}
+        self._sequences_by_span: dict[_SpanKey, dict[int, CachedSequence]] = {}
+        # The ids of the sequences whose indexed pages do not begin at index 0, by the hash of the last chunk that ends
+        # at or before their first indexed boundary. If that boundary is 560, the key is the hash at position 512.
         self._window_starts: dict[str, set[int]] = {}
-        # Hash of an advertised turn end -> the number of sequences that have it.
-        self._turn_end_hashes: Counter[str] = Counter()
+
+        # The ends of turns, by the hash of the last full chunk before them, and then by (sequence id, position).
+        self._turn_ends_by_parent: dict[str, dict[tuple[int, int], CachedSequence]] = {}
+        # The number of sequences that have each advertised end of a turn, by its own hash.
+        self._advertised_turn_ends: Counter[str] = Counter()
 
     # --- Lookup ---
 
     def __contains__(self, prefix_hash: str) -> bool:
         """Return whether prefill can start at the page boundary with this hash."""
-        return prefix_hash in self._pages
+        return prefix_hash in self._spans_by_hash
 
     def find(self, root: str, tokens: Sequence[int], chunk_hashes: Sequence[str], max_tokens: int) -> Match | None:
         """Return the longest cached prefix of `tokens` that has at most `max_tokens` tokens.
@@ -106,7 +111,7 @@ class PrefixCache:
             max_tokens: Upper limit for the length of the match.
         """
         chunk = self._sizes.chunk
-        packed = TokenIds(tokens).data
+        prompt_bytes = TokenIds(tokens).data
 
         # Search backwards, chunk by chunk, for the last chunk in which a cached prefix ends.
         for index in range(min(max_tokens // chunk, len(chunk_hashes)), -1, -1):
@@ -114,26 +119,29 @@ class PrefixCache:
             parent = chunk_hashes[index - 1] if index else root
             matches = [
                 Match(sequence, end)
-                for (_, end), sequence in self._turn_ends.get(parent, {}).items()
+                for (_, end), sequence in self._turn_ends_by_parent.get(parent, {}).items()
                 if start < end <= min(max_tokens, start + chunk)
             ]
 
             # Avoid hashing every page of a long new prompt. If a chunk's start is not cached, its pages can only be
             # cached where a sliding window has moved past that start.
-            if index == 0 or parent in self._pages or parent in self._window_starts:
-                matches += self._match_pages(parent, tokens, start, min(max_tokens, len(tokens), start + chunk - 1))
+            if index == 0 or parent in self._spans_by_hash or parent in self._window_starts:
+                # The boundary at the chunk's end was tried in the previous iteration, as the start of the next chunk.
+                limit = min(max_tokens, len(tokens), start + chunk - 1)
+                matches += self._match_pages(parent, tokens, start, limit)
 
             for match in sorted(matches, key=_best_match_first):
-                if packed.startswith(match.sequence.tokens[: match.end]):
+                if prompt_bytes.startswith(match.sequence.tokens[: match.end]):
                     return match
         return None
 
     def _match_pages(self, parent: str, tokens: Sequence[int], start: int, limit: int) -> list[Match]:
         """Return the sequences that hold the last cached page boundary in [start, limit]. `parent` ends at `start`."""
         for end in reversed(range(start, limit + 1, self._sizes.page)):
-            spans = self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent)
+            prefix_hash = node_hash(parent, tokens[start:end]) if end > start else parent
+            spans = self._spans_by_hash.get(prefix_hash)
             if spans:
-                return [Match(sequence, end) for span in spans for sequence in self._spans[span].values()]
+                return [Match(sequence, end) for span in spans for sequence in self._sequences_by_span[span].values()]
         return []
 
     def _can_start_at(self, sequence: CachedSequence, position: int) -> bool:
@@ -150,19 +158,24 @@ class PrefixCache:
         if sequence.purged:
             return
         page = self._sizes.page
-        count = sequence.known_end // page
-        for index in range(len(sequence.page_hashes), count):
+        full_pages = sequence.known_end // page
+        for index in range(len(sequence.page_hashes), full_pages):
             sequence.page_hashes.append(self._prefix_hash(sequence, (index + 1) * page))
 
         # Prefill can start at every boundary from the first one whose windows are mapped, so binary search finds that.
-        first = bisect_left(range(count), True, key=lambda index: self._can_start_at(sequence, (index + 1) * page))
+        first_usable = bisect_left(
+            range(full_pages), True, key=lambda index: self._can_start_at(sequence, (index + 1) * page)
+        )
         old = sequence.indexed_pages
-        self._set_indexed_pages(sequence, range(first, count))
-        # Only the pages after the old range are new, unless the range now starts earlier.
-        first_new = max(first, old.stop) if first >= old.start else first
-        self._advertise(sequence, first_new)
+        new = range(first_usable, full_pages)
+        self._set_indexed_pages(sequence, new)
 
-        for end in [end for end in sequence.turn_ends if not self._can_start_at(sequence, end)]:
+        # The pages of the old range were advertised before. If the range now starts earlier, all are advertised again.
+        first_to_advertise = new.start if new.start < old.start else max(new.start, old.stop)
+        self._advertise(sequence, first_to_advertise)
+
+        unusable_turn_ends = [end for end in sequence.turn_ends if not self._can_start_at(sequence, end)]
+        for end in unusable_turn_ends:
             self._remove_turn_end(sequence, end)
 
     def remove(self, sequence: CachedSequence) -> None:
@@ -181,26 +194,27 @@ class PrefixCache:
             if is_indexed or not self._can_start_at(sequence, end):
                 continue
             sequence.turn_ends.add(end)
-            self._turn_ends.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
+            self._turn_ends_by_parent.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
             if end % TAIL_TOKENS == 0:
                 prefix_hash = self._prefix_hash(sequence, end)
-                self._turn_end_hashes[prefix_hash] += 1
+                self._advertised_turn_ends[prefix_hash] += 1
                 self.advertised.add(prefix_hash, end, sequence.namespace.fingerprint)
 
-        for end in sorted(sequence.turn_ends)[:-_MAX_TURN_ENDS]:
+        beyond_limit = sorted(sequence.turn_ends)[:-_MAX_TURN_ENDS]
+        for end in beyond_limit:
             self._remove_turn_end(sequence, end)
 
     def _remove_turn_end(self, sequence: CachedSequence, end: int) -> None:
         parent = self._last_chunk_hash(sequence, end)
         sequence.turn_ends.remove(end)
-        del self._turn_ends[parent][sequence.id, end]
-        if not self._turn_ends[parent]:
-            del self._turn_ends[parent]
+        del self._turn_ends_by_parent[parent][sequence.id, end]
+        if not self._turn_ends_by_parent[parent]:
+            del self._turn_ends_by_parent[parent]
         if end % TAIL_TOKENS == 0:
             prefix_hash = self._prefix_hash(sequence, end)
-            self._turn_end_hashes[prefix_hash] -= 1
-            if not self._turn_end_hashes[prefix_hash]:
-                del self._turn_end_hashes[prefix_hash]
+            self._advertised_turn_ends[prefix_hash] -= 1
+            if not self._advertised_turn_ends[prefix_hash]:
+                del self._advertised_turn_ends[prefix_hash]
             self._withdraw_if_gone(prefix_hash)
 
     def _set_indexed_pages(self, sequence: CachedSequence, new: range) -> None:
@@ -208,11 +222,12 @@ class PrefixCache:
         old = sequence.indexed_pages
         self._move_window_start(sequence, old, new)
 
-        per_chunk = self._sizes.chunk // self._sizes.page
-        for first in _changed_chunks(old, new, per_chunk):
-            stop = first + per_chunk
-            new_span = range(max(first, new.start), min(stop, new.stop))
-            old_span = range(max(first, old.start), min(stop, old.stop))
+        pages_per_chunk = self._sizes.chunk // self._sizes.page
+        for chunk_start in _changed_chunks(old, new, pages_per_chunk):
+            chunk_stop = chunk_start + pages_per_chunk
+            # The chunk's span is the part of the indexed pages that lies in it, which may be empty.
+            new_span = range(max(chunk_start, new.start), min(chunk_stop, new.stop))
+            old_span = range(max(chunk_start, old.start), min(chunk_stop, old.stop))
             # Adding comes first, so that the pages that are in both spans stay advertised.
             if new_span:
                 self._add_span(sequence, new_span)
@@ -234,32 +249,35 @@ class PrefixCache:
 
     def _add_span(self, sequence: CachedSequence, span: range) -> None:
         key = _span_key(sequence, span)
-        if key not in self._spans:
-            self._spans[key] = {}
+        if key not in self._sequences_by_span:
+            self._sequences_by_span[key] = {}
             for index in span:
-                self._pages.setdefault(sequence.page_hashes[index], set()).add(key)
-        self._spans[key][sequence.id] = sequence
+                self._spans_by_hash.setdefault(sequence.page_hashes[index], set()).add(key)
+        self._sequences_by_span[key][sequence.id] = sequence
 
     def _remove_span(self, sequence: CachedSequence, span: range) -> None:
         key = _span_key(sequence, span)
-        del self._spans[key][sequence.id]
-        if self._spans[key]:  # Another sequence has the same span.
+        del self._sequences_by_span[key][sequence.id]
+        if self._sequences_by_span[key]:  # Another sequence has the same span.
             return
 
-        del self._spans[key]
+        del self._sequences_by_span[key]
         for index in span:
             prefix_hash = sequence.page_hashes[index]
-            self._pages[prefix_hash].remove(key)
-            if not self._pages[prefix_hash]:
-                del self._pages[prefix_hash]
+            self._spans_by_hash[prefix_hash].remove(key)
+            if not self._spans_by_hash[prefix_hash]:
+                del self._spans_by_hash[prefix_hash]
                 self._withdraw_if_gone(prefix_hash)
 
-    def _advertise(self, sequence: CachedSequence, first_new: int) -> None:
-        """Advertise the chunks that end in the indexed pages from `first_new` on, and the request's page boundaries."""
+    def _advertise(self, sequence: CachedSequence, first_page: int) -> None:
+        """Advertise the chunks that end in the indexed pages from `first_page` on.
+
+        If a request is extending the sequence, also advertise the few boundaries that `page_boundaries` picks for it.
+        """
         pages = sequence.indexed_pages
         page = self._sizes.page
         chunk = self._sizes.chunk
-        first_chunk_end = self._sizes.chunk_start(first_new * page) + chunk
+        first_chunk_end = self._sizes.chunk_start(first_page * page) + chunk
         ends = list(range(first_chunk_end, pages.stop * page + 1, chunk))
         if sequence.reservation is not None:
             ends += page_boundaries(self._chunking, sequence.reservation.cached_tokens, sequence.prompt_end)
@@ -269,7 +287,8 @@ class PrefixCache:
                 self.advertised.add(sequence.page_hashes[index], end, sequence.namespace.fingerprint)
 
     def _withdraw_if_gone(self, prefix_hash: str) -> None:
-        if prefix_hash not in self._pages and prefix_hash not in self._turn_end_hashes:
+        """Stop advertising a prefix, unless a sequence still has it as a page boundary or as the end of a turn."""
+        if prefix_hash not in self._spans_by_hash and prefix_hash not in self._advertised_turn_ends:
             self.advertised.discard(prefix_hash)
 
     def _last_chunk_hash(self, sequence: CachedSequence, position: int) -> str:
@@ -291,19 +310,20 @@ def _span_key(sequence: CachedSequence, span: range) -> _SpanKey:
     return span, sequence.page_hashes[span[-1]]
 
 
-def _changed_chunks(old: range, new: range, per_chunk: int) -> list[int]:
+def _changed_chunks(old: range, new: range, pages_per_chunk: int) -> list[int]:
     """Return the first page index of each chunk in which two ranges of page indices differ, in order.
 
-    These ranges differ at the indices 0-3 and 40-49:
+    These ranges differ at the indices 0-3 and 40-49, which lie in the chunks 0-15, 32-47 and 48-63:
 
-    >>> _changed_chunks(range(0, 40), range(4, 50), per_chunk=16)
+    >>> _changed_chunks(range(0, 40), range(4, 50), pages_per_chunk=16)
     [0, 32, 48]
     """
-    firsts: set[int] = set()
+    chunk_starts: set[int] = set()
+    # Collect the indices that are only in `old`, and then those that are only in `new`.
     for left, right in ((old, new), (new, old)):
         before_right = range(left.start, min(left.stop, right.start))
         after_right = range(max(left.start, right.stop), left.stop)
         for part in (before_right, after_right):
             if part:
-                firsts.update(range(part.start // per_chunk * per_chunk, part.stop, per_chunk))
-    return sorted(firsts)
+                chunk_starts.update(range(part.start // pages_per_chunk * pages_per_chunk, part.stop, pages_per_chunk))
+    return sorted(chunk_starts)

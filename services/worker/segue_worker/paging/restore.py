@@ -75,13 +75,13 @@ class RestoreTracker:
             for entry, groups in zip(chunks, targets, strict=True)
         )
 
-    def mark_loaded(self, reservation: Reservation | None, chunk: ChunkPages) -> int:
-        """Mark a chunk's pages as resident, and return how many were skipped because their load had been abandoned.
+    def mark_loaded(self, reservation: Reservation | None, chunk: ChunkPages) -> bool:
+        """Mark a chunk's pages as resident. Return False if any were skipped because their load had been abandoned.
 
         `reservation` is None if the request has released it since the plan. All pages are skipped in that case.
         """
         loading = reservation.loading if reservation else {}
-        skipped = 0
+        all_marked = True
         for target in chunk.groups:
             group_id = self._accounting.group_ids[target.group]
             allocator = self._accounting.allocators[group_id]
@@ -92,8 +92,8 @@ class RestoreTracker:
                 if invalidations_at_plan == allocator.invalidations[page]:
                     allocator.set_state(page, PageState.RESIDENT)
                 else:
-                    skipped += 1
-        return skipped
+                    all_marked = False
+        return all_marked
 
     def finish(self, reservation: Reservation, end: int) -> None:
         """Advance the sequence to `end` if every layer group is complete there, and discard all other loads."""
@@ -111,7 +111,7 @@ class RestoreTracker:
         for group_id in group_ids:
             self._discard_past_end(reservation, group_id)
         reservation.restoring = False
-        self._accounting.sync(sequence)  # Enters the restored prefix into the prefix cache.
+        self._accounting.update_index_and_protection(sequence)
 
     def _mark_as_stored(self, sequence: CachedSequence, end: int) -> None:
         """Record that the first `end` tokens are in storage already, so that they are not checkpointed again.

@@ -53,7 +53,7 @@ class CachedSequence:
         reservation: The request that is extending the sequence, if any.
         pending_copies: Number of branches that have yet to copy a partial page from it.
         protected: Whether the allocators count its pages as protected from eviction. It follows `in_use`, with a lag
-            until the next `PageAccounting.sync_protection`.
+            until the next `PageAccounting.update_protection`.
         purged: Whether its tenant was purged. It is then neither indexed nor checkpointed, and ends with its request.
         announced_end: End of the last full chunk that was announced for checkpointing, or was restored.
         announced_tail_end: End of the last tail that was announced or restored.

@@ -11,7 +11,7 @@ def test_a_leader_keeps_its_window_until_its_follower_has_started() -> None:
     engine = FakeEngine(windows=(0, 64), step_tokens=2_048)
     leader = engine.reserve(ids(400) + ids(1_000, first=10_000), max_new_tokens=100)
     follower = engine.reserve(ids(400) + ids(20, first=20_000))
-    prefix = engine.pool.pending_prefix(follower.assignment)
+    prefix = engine.pool.follow_leader(follower.assignment)
     assert prefix is not None
 
     engine.run_until(leader, 1_400)
@@ -30,11 +30,11 @@ def test_a_follower_is_released_when_the_leader_recycles_the_window_of_their_pre
     engine = FakeEngine(windows=(0, 64))
     leader = engine.reserve(ids(400) + ids(2_000, first=10_000), max_new_tokens=100)
     follower = engine.reserve(ids(400) + ids(20, first=20_000))
-    prefix = engine.pool.pending_prefix(follower.assignment)
+    prefix = engine.pool.follow_leader(follower.assignment)
     assert prefix is not None and not engine.pool.followers_to_recheck({follower.assignment: prefix})
 
     engine.run_until(leader, 2_400)
 
     assert not engine.pool.is_cached(prefix.hash)
     assert engine.pool.followers_to_recheck({follower.assignment: prefix}) == [follower.assignment]
-    assert engine.pool.pending_prefix(follower.assignment) is None
+    assert engine.pool.follow_leader(follower.assignment) is None

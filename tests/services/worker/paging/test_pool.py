@@ -124,9 +124,9 @@ def test_a_shared_prefix_is_reported_once_and_only_later_requests_wait_for_it() 
     engine.run_until(leader, 600)
     # The last chunk that the two prompts share ends at 768.
     assert [(prefix.end, prefix.remaining) for prefix in pool.inflight_prefixes()] == [(768, 768 - 600)]
-    assert pool.pending_prefix(follower.assignment).leader == leader.assignment
-    assert pool.pending_prefix(leader.assignment) is None
-    assert pool.pending_prefix(follower.assignment, ignore={leader.assignment}) is None
+    assert pool.follow_leader(follower.assignment).leader == leader.assignment
+    assert pool.follow_leader(leader.assignment) is None
+    assert pool.follow_leader(follower.assignment, ignore={leader.assignment}) is None
 
 
 @given(st.integers(0, 12), st.integers(0, 12), st.integers(0, 12))

@@ -14,7 +14,7 @@ ends early, the first follower becomes the new leader. Whether a request can be 
 - Restoring the prefix: yes, but storage may be slow. Its followers wait at most as long as a prefill would take.
 - Waiting in the worker's queue for a lane: no. Its followers could fill every lane, and it would never start.
 
-The page pool finds the leaders. `PagePool.pending_prefix` returns a `PendingPrefix`: the `hash` and the length (`end`)
+The page pool finds the leaders. `PagePool.follow_leader` returns a `PendingPrefix`: the `hash` and the length (`end`)
 of the longest prefix of a job that an earlier request is about to compute or restore. It returns None if there is none.
 """
 
@@ -26,7 +26,7 @@ from dataclasses import dataclass, replace
 
 from segue.protocol.messages import AssignmentId
 from segue_worker.engines.paged.job import Job
-from segue_worker.paging.admission import PendingPrefix
+from segue_worker.paging.leaders import PendingPrefix
 from segue_worker.paging.pool import PagePool
 
 
@@ -83,7 +83,7 @@ class PrefillCoalescer:
 
     def submit(self, job: Job) -> None:
         """Start the job now, or hold it if an earlier request is producing a prefix that it can reuse."""
-        prefix = self._pool.pending_prefix(job.assignment, ignore=self._ineligible_leaders(timed_out=False))
+        prefix = self._pool.follow_leader(job.assignment, ignore=self._ineligible_leaders(timed_out=False))
         if prefix is None:
             self._start_job(job)
             return
@@ -120,7 +120,7 @@ class PrefillCoalescer:
     def _recheck(self, assignment: AssignmentId) -> None:
         """Start a follower, unless it still has a leader to wait for."""
         follower = self._followers[assignment]
-        prefix = self._pool.pending_prefix(assignment, self._ineligible_leaders(timed_out=follower.timed_out))
+        prefix = self._pool.follow_leader(assignment, self._ineligible_leaders(timed_out=follower.timed_out))
         if prefix is not None:
             follower.prefix = prefix
             return

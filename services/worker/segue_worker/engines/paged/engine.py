@@ -224,7 +224,7 @@ class PagedEngine(Engine):
         else:
             # This is the prefix that an earlier request is about to compute, if any. Asking also registers this request
             # with the earlier one, which then tries to keep that prefix's sliding-window pages.
-            pending = self.pool.pending_prefix(assignment)
+            pending = self.pool.follow_leader(assignment)
             expected_cached_tokens = pending.end if pending else reserved.cached_tokens
         self._unsubmitted[assignment] = len(request.tokens) - expected_cached_tokens
         return Reservation(reserved.cached_tokens, reserved.chunks_to_restore, reserved.chunk_hashes)

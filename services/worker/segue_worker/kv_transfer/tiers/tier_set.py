@@ -4,14 +4,20 @@
 `ObjectRequest`, and get its possible sources from `TierSet.candidates`. A candidate here is a source and the copy to
 ask it for, and is unrelated to the router's candidates.
 
+Three types describe a tier:
+
+    Source     the object that reads from it: the SSD, S3, or one peer. RAM is where reads go, so it has no source.
+    TierKind   the enum for RAM, SSD, PEER and OBJECT (S3) inside the worker
+    Tier       the enum in messages to routers, which has these members and others, such as GPU
+
 Sources are ranked by their predicted read time, which each tier's `CostMeter` learns from its reads. Routers get these
-estimates only once a meter has samples, so this module also probes S3 until it answers.
+estimates only once a meter has samples, so `storage` runs `TierSet.measure_store` to probe S3 until it answers.
 
 To add a tier:
 
-1. Implement it in `segue_worker.kv_transfer.tiers`, with a `TierKind` and a protocol `Tier` of the same name.
+1. Implement it in `segue_worker.kv_transfer.tiers`, with a `TierKind` and a `Tier` of the same name.
 2. Open it in `open_tiers`, and list it in `TierSet.candidates`, `meters`, `export` and `aclose`. Give a remote tier
-   an entry in `_REMOTE_PENALTY`. Restores then read, verify and hedge it like any other.
+   an entry in `_REMOTE_PENALTY`. Restores then use it like any other, and try the next source if it is slow.
 3. If it is a cache, fill it in `LocalCache.write_behind`, which receives every checkpointed or downloaded object.
 """
 
@@ -44,11 +50,12 @@ from segue_worker.kv_transfer.tiers.peer.client import PeerClient
 from segue_worker.kv_transfer.tiers.peer.directory import PeerDirectory
 from segue_worker.read_cost import CostMeter
 
-# A remote tier must be predicted faster by this factor to be preferred. Its reads load shared machines, and
-# predictions for small reads are noisy.
+# The tiers that are read over the network, each with the factor by which its predicted time is multiplied for ranking.
+# Their reads load shared machines, and predictions for small reads are noisy.
 _REMOTE_PENALTY = {TierKind.PEER: 2.0, TierKind.OBJECT: 4.0}
 
-# One S3 connection is slow, so each transfer of a large object may use about this many more for its ranges or parts.
+# One S3 connection is slow, so a large object moves in parallel ranges or parts. The pools of connections and threads
+# are sized for this many requests per object in transfer.
 _REQUESTS_PER_OBJECT = 4
 _PROBE_INTERVAL_S = 2.0
 
@@ -87,7 +94,7 @@ class ObjectRequest:
         return self.group.stored_bytes(self.metadata.tokens) + self.metadata.tokens * TOKEN_ID_BYTES
 
     def expect(self, content_id: str) -> ExpectedObject:
-        """Describe the copy that has this content id."""
+        """Describe the copy that has this content id, which is what a read asks for and is verified against."""
         return ExpectedObject(self.metadata, self.group, content_id, self.tokens)
 
 
@@ -100,7 +107,13 @@ class ReadCandidate(NamedTuple):
 
 @dataclass(frozen=True)
 class TierSet:
-    """The open tiers of one worker: its own RAM and SSD, other workers, and S3."""
+    """The open tiers of one worker.
+
+    Attributes:
+        local: Its own RAM and SSD.
+        peers: The other workers, which share one client and thus one meter.
+        store: The object store (S3).
+    """
 
     local: LocalCache
     peers: PeerDirectory
@@ -172,7 +185,7 @@ async def open_tiers(
     Args:
         settings: The tiers' locations and sizes.
         memory: The engine's host memory, which becomes the RAM tier.
-        journal: Receives the changes to RAM and the SSD.
+        journal: Records which objects enter and leave RAM and the SSD, for heartbeats to report.
         cache_counts: The metrics of writes to the SSD.
         open_peer: Opens a channel to another worker's HOST:PORT.
 
@@ -185,17 +198,19 @@ async def open_tiers(
         part_threads=_REQUESTS_PER_OBJECT * settings.checkpoint.upload_concurrency,
     )
     try:
-        # An outage does not delay the start. `check` then returns False, and the worker runs without S3 for now.
+        # Wait only while the store refuses access or lacks the bucket, because a new store may get those later. In an
+        # outage, `check` returns False, and the worker starts without S3.
         store_responds = await wait_for_dependency(
             "the object store",
             lambda: asyncio.to_thread(store.check),
-            (AccessRefusedError, MissingBucketError),  # Retry these: a new store may get its users and bucket later.
+            (AccessRefusedError, MissingBucketError),
             settings.startup_wait_s,
         )
         if store_responds:
             with suppress(TierError):  # `TierSet.measure_store` tries again.
                 await asyncio.to_thread(store.probe)
 
+        # The local tiers get the meter of S3, because they evict by the cost of reading an object again.
         with DaemonExecutor(1, "open-cache") as thread:  # A worker that is stopped must not wait for the SSD's scan.
             opening = thread.submit(LocalCache, settings, memory, journal, store.meter, cache_counts)
             local = await asyncio.wrap_future(opening)

@@ -54,7 +54,7 @@ async def test_a_hundred_followers_share_one_prefill_without_being_rechecked_eve
         paused_worker(num_pages=20_000, max_requests=200, lanes=101, max_num_batched_tokens=102) as worker,
         connect(worker) as router,
     ):
-        worker.engine.pool.pending_prefix = lookups = Mock(wraps=worker.engine.pool.pending_prefix)
+        worker.engine.pool.follow_leader = lookups = Mock(wraps=worker.engine.pool.follow_leader)
         exchanges = [await router.offer(branch(number)) for number in range(101)]
         assert waiting(worker) == 100
         assert await computed_tokens(worker, *exchanges) == [1_401] + [9] * 100

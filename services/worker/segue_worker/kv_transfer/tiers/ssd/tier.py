@@ -9,17 +9,15 @@ as busy while one thread changes its file:
 
     absent ──put──▶ busy ──written──▶ in the index ──evict, remove or hide──▶ busy ──deleted──▶ absent
 
-A thread that takes an entry out of the index to delete its file "claims" it, which makes the key busy. `_free_key` ends
-the busy state. `hide`, for purges and expiry, only claims entries, and leaves their files to a later `delete_hidden`.
+`hide`, for purges and expiry, stops halfway: its keys stay busy until a later `delete_hidden` deletes their files.
 
-The index (`CacheIndex`) counts bytes and readers. An entry that leaves it is marked `removed`, but its bytes count
-until `free`. The index's `remove` and `release` return True when the entry is removed and has no reader left, and the
-tier then calls `free`.
+The index (`CacheIndex`) counts bytes and readers. A file can be deleted while a reader has it open, so the bytes of an
+entry that is `removed` count against the capacity until its last reader has finished.
 
 The tier survives three kinds of disk trouble, and raises a `TierError` so that callers carry on with other tiers:
 
-- A system call hangs for a few seconds. The tier is then stalled: it appears empty and refuses new work until the call
-  returns.
+- A system call hangs for a few seconds, which the thread of a `StallWatch` notices. The tier is then stalled: it
+  appears empty and refuses new work until the call returns.
 - The directory is emptied or deleted while in use. The next write or failed read recreates it and forgets lost files.
 - The file system is full. The tier evicts some files, and refuses writes for a few seconds.
 """
@@ -62,11 +60,13 @@ from segue_worker.read_cost import CostMeter, ReadCost
 _LOG = logging.getLogger(__name__)
 
 _WARNING_INTERVAL_S = 300.0
-_SHARE_HALF_LIFE_S = 7_200.0  # The idle time that halves a tenant's share; see `local.eviction`.
+# Eviction gives tenants equal shares of the capacity. A tenant's share halves whenever its least valuable object has
+# stayed unused for this much longer.
+_SHARE_HALF_LIFE_S = 7_200.0
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _INITIAL_COST = ReadCost(latency_ms=0.5, bytes_per_ms=7_000_000)  # An NVMe drive on PCIe 4.
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=5.0, bytes_per_ms=200_000)
-_REPORT_BATCH = 512
+_CHANGES_PER_LOCK_HOLD = 512  # The calls of `on_changed` in one batch, when a stall begins or ends.
 _UNLOCK_TIMEOUT_S = 2.0
 FULL_COOLDOWN_S = 10.0
 STALL_S = 5.0
@@ -119,7 +119,7 @@ class SsdTier:
         self._lock = threading.Lock()
         self._busy: set[ObjectKey] = set()  # Keys outside the index whose file one thread is writing or deleting.
         self._hidden: deque[ObjectKey] = deque()  # Busy keys whose files wait for `delete_hidden`.
-        self._key_freed = threading.Condition(self._lock)
+        self._key_available = threading.Condition(self._lock)
         self._recovering = threading.Lock()  # Held by the thread that is in `_recover`.
         self._cooldown_until = 0.0  # After a full disk, writes are refused until this monotonic time.
         self._next_warning = 0.0  # Disk errors are not logged again before this monotonic time.
@@ -191,9 +191,9 @@ class SsdTier:
             with self.meter.reading() as read:
                 file, _ = self._files.open(path)
                 with closing(file):
-                    read.bytes = file.read(buffer)
+                    read.bytes = file.read(buffer)  # This tells the meter that the read has succeeded.
         finally:
-            self._files.discard(path)
+            self._files.delete_temporary(path)
 
     # --- Reading ---
 
@@ -204,22 +204,30 @@ class SsdTier:
         deadline = time.monotonic() + timeout_s
         transfer = transfer or Transfer()
         with self.open(key) as (file, size):
-            done = 0
-            while size == buffer.nbytes and done < size:  # A wrong size ends the loop, and is raised below.
-                if transfer.is_set():
-                    raise AbortedError(f"read of {key.text} was cancelled")
-                if time.monotonic() > deadline:
-                    self.counts.errors["timeout"] += 1
-                    raise TierTimeoutError(f"read of {key.text} timed out", remedy="check the disk")
-                count = file.read(buffer[done:])
-                if not count:  # The file has been truncated since it was opened.
-                    size = done
-                done += count
-                transfer.advance(count)
+            if size == buffer.nbytes:
+                size = self._fill_buffer(key, file, buffer, deadline, transfer)
         if size != buffer.nbytes:
             raise SizeMismatchError(f"{key.text} has {size} bytes, expected {buffer.nbytes}", remedy="try another tier")
         self.counts.record_read(size)
         return key
+
+    def _fill_buffer(
+        self, key: ObjectKey, file: DirectFile, buffer: memoryview, deadline: float, transfer: Transfer
+    ) -> int:
+        """Read until the buffer is full or the file ends, and return the bytes read. Setting `transfer` cancels it."""
+        done = 0
+        while done < buffer.nbytes:
+            if transfer.is_set():
+                raise AbortedError(f"read of {key.text} was cancelled")
+            if time.monotonic() > deadline:
+                self.counts.errors["timeout"] += 1
+                raise TierTimeoutError(f"read of {key.text} timed out", remedy="check the disk")
+            count = file.read(buffer[done:])
+            done += count
+            transfer.advance(count)
+            if not count:  # The file has been truncated since it was opened.
+                break
+        return done
 
     @contextmanager
     def open(self, key: ObjectKey) -> Iterator[tuple[DirectFile, int]]:
@@ -246,7 +254,8 @@ class SsdTier:
             ) from error
         finally:
             with self._lock:
-                if self._index.release(entry):
+                was_last_reader_of_removed = self._index.release(entry)
+                if was_last_reader_of_removed:
                     self._index.free(entry)
 
     def _on_unreadable(self, entry: Entry, error: OSError) -> None:
@@ -257,9 +266,9 @@ class SsdTier:
             else:
                 self._note_io_error(error)
         with suppress(DirectoryError):
-            if self._try_claim(entry):
+            if self._try_begin_removal(entry):
                 self.counts.errors["missing"] += 1
-                self._delete(entry.key)
+                self._finish_removal(entry.key)
 
     def verify(self, key: ObjectKey) -> None:
         """Hash an object's file, and reject it if it is corrupt. May raise `TierError`."""
@@ -274,7 +283,7 @@ class SsdTier:
     # --- Writing ---
 
     def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
-        """Write an object unless it is already stored. One page-aligned part is the cheapest to write."""
+        """Write an object unless it is already stored. `parts` are its bytes, ideally as one page-aligned buffer."""
         size = size_of(parts)
         self._check_usable()
         if self._was_deleted_from_outside(key):
@@ -289,22 +298,22 @@ class SsdTier:
             self._busy.add(key)
 
         try:
-            self._reserve(key, size)
+            self._reserve_space(key, size)
             self._write(key, parts, size)
         except BaseException as error:
-            self._free_key(key)
+            self._clear_busy(key)
             if isinstance(error, OSError):
                 raise self._handle_write_error(key, size, error) from error
             raise
         return StoredObject(size, created=True)
 
     def _was_deleted_from_outside(self, key: ObjectKey) -> bool:
-        """Return whether another program has deleted the directory's working files, or an indexed object's file."""
+        """Return whether another program has deleted the directory's lock, UUID or folders, or this key's file."""
         if not self._files.intact():
             return True
         return key in self._index and not self._files.exists(key)
 
-    def _reserve(self, key: ObjectKey, size: int) -> None:
+    def _reserve_space(self, key: ObjectKey, size: int) -> None:
         """Reserve space for a write, or raise `TierFullError`."""
         if size > self.cap:
             reason = "it exceeds the cap"
@@ -320,10 +329,11 @@ class SsdTier:
     def _evict_and_reserve(self, size: int) -> bool:
         """Evict files until `size` bytes fit, and reserve those. Return False if nothing is left to evict."""
         while True:
-            spare_bytes = self._files.free_bytes() - self._keep_free
+            usable_disk_bytes = self._files.free_bytes() - self._keep_free
             with self._lock:
                 fits_tier = self.used + size <= self.cap
-                fits_disk = self._index.reserved + size <= spare_bytes  # Running writes will take their space too.
+                # Running writes will take their reserved space too.
+                fits_disk = self._index.reserved + size <= usable_disk_bytes
                 if fits_tier and fits_disk:
                     self._index.reserve(size)
                     return True
@@ -331,7 +341,7 @@ class SsdTier:
                 return False
 
     def _write(self, key: ObjectKey, parts: Parts, size: int) -> None:
-        """Write and index an object's file. The reserved space is released whether or not that succeeds."""
+        """Write and index an object's file, and on success clear its busy mark. Always release the reserved space."""
         written = False
         try:
             temporary = self._files.write_temporary(parts)
@@ -339,7 +349,7 @@ class SsdTier:
                 self._check_open()
                 self._files.rename_into_place(temporary, key)
             except BaseException:
-                self._files.discard(temporary)
+                self._files.delete_temporary(temporary)
                 raise
             written = True
         finally:
@@ -348,7 +358,7 @@ class SsdTier:
                 if written:
                     self._index.add(key, size)
                     self._busy.remove(key)
-                    self._key_freed.notify_all()
+                    self._key_available.notify_all()
                     self.counts.record_write(size)
                     self._on_changed(key, not self.stalled)
 
@@ -382,30 +392,30 @@ class SsdTier:
             entry = self._index.get(key)
             if entry is None:
                 return
-            self._claim(entry)
-        self._delete(key)
+            self._begin_removal(entry)
+        self._finish_removal(key)
 
     def hide(self, matches: Callable[[ObjectKey], bool]) -> None:
         """Make objects unreadable without touching the disk. Their files stay until `delete_hidden` is called."""
         for entry in self.entries():
-            if matches(entry.key) and self._try_claim(entry):
+            if matches(entry.key) and self._try_begin_removal(entry):
                 self._hidden.append(entry.key)
 
     def delete_hidden(self) -> None:
         """Delete the files of the hidden objects, on one thread at a time. Disk errors are only counted."""
         while self._hidden and not self._closed:
             with suppress(DirectoryError):
-                self._delete(self._hidden.popleft())
+                self._finish_removal(self._hidden.popleft())
 
     def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
-        """Set a corrupt file aside."""
+        """Stop serving an object that has failed verification, and set its file aside for inspection."""
         entry = self._index.get(key)
-        if entry is not None and self._try_claim(entry):
+        if entry is not None and self._try_begin_removal(entry):
             self.counts.errors["corrupt"] += 1
             try:
-                self._files.set_aside(self._files.path(key), error.reason)
+                self._files.move_to_quarantine(self._files.path(key), error.reason)
             finally:
-                self._free_key(key)
+                self._clear_busy(key)
 
     def _evict_down_to(self, limit: int) -> None:
         while self.used > limit and self._evict_one():
@@ -416,50 +426,55 @@ class SsdTier:
             entry = None if self._closed else self._index.pop_victim()
             if entry is None:
                 return False
-            self._claim(entry)
+            self._begin_removal(entry)
         with suppress(DirectoryError):
-            self._delete(entry.key)
+            self._finish_removal(entry.key)
         return True
 
-    def _try_claim(self, entry: Entry) -> bool:
-        """Take the lock and `_claim` an entry. Return False if another thread has removed it or the tier is closed."""
+    def _try_begin_removal(self, entry: Entry) -> bool:
+        """Call `_begin_removal` under the lock. Return False if the entry is already removed or the tier is closed."""
         with self._lock:
             if entry.removed or self._closed:
                 return False
-            self._claim(entry)
+            self._begin_removal(entry)
             return True
 
-    def _claim(self, entry: Entry) -> None:
-        """Move an entry from the index to the busy keys, under the lock. The caller must later call `_free_key`."""
-        if self._index.remove(entry):
+    def _begin_removal(self, entry: Entry) -> None:
+        """Take an entry out of the index, mark its key as busy, and report it as unreadable.
+
+        The caller holds the lock. After releasing that, it must call `_finish_removal`, or `_clear_busy` if there is no
+        file to delete.
+        """
+        has_no_readers = self._index.remove(entry)  # This may repeat the removal that `pop_victim` has made.
+        if has_no_readers:
             self._index.free(entry)
         self._busy.add(entry.key)
         self._on_changed(entry.key, False)
 
-    def _delete(self, key: ObjectKey) -> None:
-        """Delete the file of a claimed key, and free the key even if that fails."""
+    def _finish_removal(self, key: ObjectKey) -> None:
+        """Delete the file of a busy key. The key stops being busy even if that fails."""
         try:
-            self._files.unlink(key)
+            self._files.delete_object(key)
         except OSError as error:
             self._note_io_error(error)
             raise DirectoryError(f"{key.text} cannot be deleted ({error.strerror})", remedy="check the disk") from error
         finally:
-            self._free_key(key)
+            self._clear_busy(key)
 
     def _wait_for_key(self, key: ObjectKey, timeout_s: float) -> None:
         """Wait, under the lock, until a key is not busy and the disk is not stalled."""
 
-        def is_free() -> bool:
+        def can_proceed() -> bool:
             return self._closed or not (self.stalled or key in self._busy)
 
-        if not self._key_freed.wait_for(is_free, timeout_s):
+        if not self._key_available.wait_for(can_proceed, timeout_s):
             raise TierTimeoutError(f"{key.text} is waiting for a disk that does not respond", remedy="check the disk")
         self._check_open()
 
-    def _free_key(self, key: ObjectKey) -> None:
+    def _clear_busy(self, key: ObjectKey) -> None:
         with self._lock:
             self._busy.remove(key)
-            self._key_freed.notify_all()
+            self._key_available.notify_all()
 
     # --- Failures of the disk ---
 
@@ -477,8 +492,8 @@ class SsdTier:
         lost = 0
         try:
             for entry in self.entries():
-                if not self._files.exists(entry.key) and self._try_claim(entry):
-                    self._free_key(entry.key)  # The claim has taken it out of the index, and no file is left to delete.
+                if not self._files.exists(entry.key) and self._try_begin_removal(entry):
+                    self._clear_busy(entry.key)  # No file is left to delete.
                     lost += 1
             self.counts.errors["missing"] += lost
             if not self._files.intact() and not self._closed:
@@ -503,6 +518,7 @@ class SsdTier:
             _LOG.warning("chunk directory %s is failing (%s); check the disk", self._files.root, error)
 
     def _on_stall_changed(self) -> None:
+        """Handle the beginning or the end of a stall, on the thread of the `StallWatch`."""
         if self.stalled:
             self.counts.errors["stalled"] += 1
             _LOG.warning("chunk directory %s does not respond; working without it; check the disk", self._files.root)
@@ -510,13 +526,13 @@ class SsdTier:
         else:
             _LOG.warning("chunk directory %s responds again", self._files.root)
             with self._lock:
-                self._key_freed.notify_all()
+                self._key_available.notify_all()
 
         # Routers must learn that all files have become unreadable, or readable again.
         entries = self.entries()
-        for start in range(0, len(entries), _REPORT_BATCH):
+        for start in range(0, len(entries), _CHANGES_PER_LOCK_HOLD):
             with self._lock:
-                for entry in entries[start : start + _REPORT_BATCH]:
+                for entry in entries[start : start + _CHANGES_PER_LOCK_HOLD]:
                     if not entry.removed:
                         self._on_changed(entry.key, not self.stalled)
             time.sleep(0.001)  # The lock is not fair, and the event loop needs it for `find`.
@@ -534,7 +550,7 @@ class SsdTier:
         """Unlock the directory. On a hung disk, that happens after this call has returned."""
         with self._lock:
             self._closed = True
-            self._key_freed.notify_all()
+            self._key_available.notify_all()
         self._watch.close()
         unlocking = threading.Thread(target=self._files.close, name="ssd-unlock", daemon=True)
         unlocking.start()
