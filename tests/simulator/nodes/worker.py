@@ -236,7 +236,7 @@ class WorkerNode(SimulatedProcess):
     def _decide(self, event: events.WorkerEvent) -> list[WorkerEffect]:
         """Return the machine's effects. As in production, tokens try the fast path first."""
         if isinstance(event, events.TokensSampled):
-            run = self.machine.next_run(event.assignment, event.tokens)
+            run = self.machine.try_count_tokens(event.assignment, event.tokens)
             if run:
                 return [EmitRun(self._routes[event.assignment], event.assignment, run)]
         return self.machine.handle(event, self.env.queue.now)

@@ -47,7 +47,7 @@ def measure(status: PoolStatus) -> PoolMetrics:
     pool = status.pool
     metrics = PoolMetrics(
         degraded=len([writer for writer in pool.writers if writer.degraded]),
-        routes={"bound": status.routes, "held": status.held},
+        routes={"bound": status.routes, "held": status.waiting_binds},
         missing_cell_families=len(pool.missing_groups),
         map_current=pool.map.hash == pool.map.committed_hash,
         orphan_warm=pool.orphan_warm,

@@ -4,10 +4,12 @@ The pool keeps a few writers (tunnels) open to each worker endpoint. `workers.tu
 `workers.assignments` calls `bind` to open a route for one request on one writer.
 
 All decisions are made by the state machine `PoolCore`. `_feed` passes it an event, and `_apply` performs the effects
-that it returns. Dials, probes and generation commits run in their own tasks and report back with further events. A
-tunnel that has connected is published, which means that the core adds it to the pool. (This has nothing to do with
-publishing a chunk.) A probe is a test connection to a quarantined endpoint, and a commit is the step in which a new
-generation of writers replaces the old one. `events.Effects` describes each effect.
+that it returns. Three effects run in their own tasks, and report back with further events:
+
+    dial     Connect to an endpoint, publish the tunnel, and run it until it ends. To publish a tunnel is to add it to
+             the pool, which has nothing to do with publishing a chunk.
+    probe    Test whether a quarantined endpoint answers again.
+    commit   Replace the old generation of writers with a new one.
 
 Everything runs on one event loop. `bind` selects a writer and opens the route in one synchronous step under the
 registry's binding lock, so it never sees a half-finished change to the set of writers.
@@ -88,6 +90,8 @@ _CLOSE_TIMEOUT_S = 3.0  # Time after the shutdown deadline for tunnels to close 
 # A closing tunnel costs the event loop about a millisecond, and a swap retires hundreds of them at once.
 _CLOSES_PER_BATCH = 8
 _CLOSE_INTERVAL_S = 0.02
+_MIN_TICK_DELAY_S = 0.001
+# If the worker closes a tunnel for one of these reasons, it is shutting down.
 _SHUTDOWN_REASONS = frozenset({CloseReason.SHUTDOWN, CloseReason.RETIRED, CloseReason.DONE})
 
 
@@ -103,7 +107,7 @@ Connect = Callable[[Endpoint], AbstractAsyncContextManager[Carrier]]
 class Writer:
     """A tunnel that has been published, that is, added to the pool."""
 
-    writer: WriterId
+    id: WriterId
     tunnel: Tunnel
     endpoint: Endpoint
 
@@ -127,7 +131,7 @@ class Hooks:
 
     Attributes:
         merge: Combines two adjacent payloads of a congested route.
-        on_control: Receives control messages, such as heartbeats. Those sent before publication are dropped.
+        on_control: Receives the control messages of published tunnels, such as heartbeats.
         on_writer_up: Called when a tunnel is published.
         on_writer_lost: Called when a published tunnel ends.
         on_notice: Receives messages for the operator.
@@ -156,28 +160,28 @@ class PublicationGuard:
         self.writers = asyncio.Lock()
         self.binding = binding
         self.reinit = asyncio.Lock()
-        self._held: AsyncExitStack | None = None
+        self._acquired: AsyncExitStack | None = None
 
     @property
     def held(self) -> bool:
         """Whether a task holds all three locks."""
-        return self._held is not None
+        return self._acquired is not None
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as acquiring:
             for lock in (self.writers, self.binding, self.reinit):
                 await acquiring.enter_async_context(lock)
-            self._held = acquiring.pop_all()
+            self._acquired = acquiring.pop_all()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        held = self._held
-        self._held = None
-        assert held is not None
+        acquired = self._acquired
+        self._acquired = None
+        assert acquired is not None
         # Releasing a lock never suspends, so this cannot be cancelled halfway.
-        await held.aclose()
+        await acquired.aclose()
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,9 +190,9 @@ class PoolStatus:
 
     pool: PoolSnapshot
     routes: int  # Open routes.
-    bindings: int  # Entries that tie a route to its tunnel.
-    permits: int  # Places in the registry's cleanup queue. Each route holds one until it has been cleaned up.
-    held: int  # Binds that are waiting for a tunnel.
+    bindings: int  # Entries that tie a route to its tunnel. A closed route keeps its entry until it is cleaned up.
+    cleanup_permits: int  # Places in the registry's cleanup queue. Each route has one until it is cleaned up.
+    waiting_binds: int  # Calls of `bind` that are waiting for a tunnel.
     route_ends: dict[str, int]  # Cumulative count of closed routes, by reason.
     dropped: dict[str, int]  # Cumulative count of dropped or refused messages, by reason.
 
@@ -233,17 +237,17 @@ class TunnelPool:
         )
         self._writers: dict[WriterId, Writer] = {}
         self._by_tunnel: dict[int, Writer] = {}  # The same writers, by tunnel id.
-        self._writer_tasks: dict[WriterId, asyncio.Task[None]] = {}  # Each runs from a dial to the end of its tunnel.
+        self._tunnel_tasks: dict[WriterId, asyncio.Task[None]] = {}  # Each runs from a dial to the end of its tunnel.
         self._background_tasks: set[asyncio.Task[None]] = set()  # Probes and the commit.
         self._commit_task: asyncio.Task[None] | None = None
-        self._timer: asyncio.TimerHandle | None = None  # Sends the next `Tick`.
+        self._tick_timer: asyncio.TimerHandle | None = None
         self._closes: deque[CloseWriter] = deque()  # The writers that wait to be closed, each at most once.
         self._close_timer: asyncio.TimerHandle | None = None  # Closes the next batch of them.
-        self._state_changed = asyncio.Event()  # Wakes the binds that wait for a writer. It is replaced each time.
-        self._released = asyncio.Event()  # Set when shutdown is complete.
-        self._held = 0  # The number of binds that wait for a writer.
+        self._retry_binds = asyncio.Event()  # Wakes the binds that wait for a writer. It is replaced each time.
+        self._shutdown_complete = asyncio.Event()
+        self._waiting_binds = 0
         self._crashed = False  # The core has raised an exception, and gets no more events.
-        registry.max_connections = policy.max_connections
+        registry.max_connections = policy.max_connections  # The limit on open routes.
 
     async def __aenter__(self) -> Self:
         self._feed(Tick())
@@ -255,13 +259,14 @@ class TunnelPool:
         """Abort all remaining tunnels. Call `shutdown` first to close them gracefully."""
         if not self._crashed:
             self._feed(BeginShutdown(grace_s=0.0))
-        if self._timer is not None:
-            self._timer.cancel()
-        tasks = [*self._writer_tasks.values(), *self._background_tasks]
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
+        tasks = [*self._tunnel_tasks.values(), *self._background_tasks]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for timer in (self._timer, self._close_timer):
+        # The tasks feed events as they end, which can set the timers again.
+        for timer in (self._tick_timer, self._close_timer):
             if timer is not None:
                 timer.cancel()
 
@@ -316,7 +321,7 @@ class TunnelPool:
         """Record the epoch that a worker reported on a tunnel, so that tunnels to an old process can be closed."""
         writer = self._by_tunnel.get(tunnel.tunnel_id)
         if writer is not None:
-            self._feed(Identified(writer.writer, epoch))
+            self._feed(Identified(writer.id, epoch))
 
     def note_heartbeat(self, worker: str) -> None:
         """Record that a worker is alive and not draining, which extends its grace period if it has left the map."""
@@ -353,8 +358,8 @@ class TunnelPool:
             pool=take_snapshot(self._core, self._clock()),
             routes=usage.routes,
             bindings=usage.bindings,
-            permits=usage.permits,
-            held=self._held,
+            cleanup_permits=usage.permits,
+            waiting_binds=self._waiting_binds,
             route_ends=dict(counters.routes_closed),
             dropped=dict(counters.dropped),
         )
@@ -364,7 +369,7 @@ class TunnelPool:
         self._feed(BeginShutdown(grace_s))
         try:
             async with asyncio.timeout(grace_s + _CLOSE_TIMEOUT_S):
-                await self._released.wait()
+                await self._shutdown_complete.wait()
         except TimeoutError:
             return False
         return True
@@ -375,7 +380,8 @@ class TunnelPool:
         """Dial an endpoint, publish the tunnel and keep it running until it ends."""
         published = False
         try:
-            # If the dial replaces a writer but ends unpublished, this frees that writer to be replaced later.
+            # A dial may be meant to replace a writer, which no other dial can replace meanwhile. If the new tunnel is
+            # never published, leaving this block lets a later dial try again.
             with self._core.replacements.reservation(dial.writer):
                 async with self._open_tunnel(dial.endpoint, self._handlers) as tunnel:
                     async with self._guard:
@@ -390,9 +396,9 @@ class TunnelPool:
             else:
                 self._feed(DialFailed(dial.writer, _describe_dial_error(error)))
 
-    def _on_writer_task_done(self, writer: WriterId, _task: asyncio.Task[None]) -> None:
+    def _on_tunnel_task_done(self, writer: WriterId, _task: asyncio.Task[None]) -> None:
         # A task that is cancelled before its first step never runs, so it cannot report the cancellation itself.
-        del self._writer_tasks[writer]
+        del self._tunnel_tasks[writer]
         if writer in self._core.refill.dials:  # The core still counts the dial as in flight.
             self._feed(DialAbandoned(writer))
 
@@ -432,7 +438,7 @@ class TunnelPool:
         writer = Writer(dial.writer, tunnel, dial.endpoint)
         self._writers[dial.writer] = writer
         self._by_tunnel[tunnel.tunnel_id] = writer
-        effects = self._handle(Connected(dial.writer))
+        effects = self._ask_core(Connected(dial.writer))
 
         accepted = dial.writer not in effects.refused
         if not accepted:
@@ -448,9 +454,10 @@ class TunnelPool:
     def _feed(self, event: PoolEvent) -> None:
         """Pass an event to the core and apply the resulting effects."""
         if not self._crashed:
-            self._apply(self._handle(event))
+            self._apply(self._ask_core(event))
 
-    def _handle(self, event: PoolEvent) -> Effects:
+    def _ask_core(self, event: PoolEvent) -> Effects:
+        """Pass an event to the core, and return its effects without applying them."""
         try:
             return self._core.handle(event, self._clock())
         except BaseException as error:
@@ -465,20 +472,20 @@ class TunnelPool:
         if self._closes and (self._close_timer is None or not self._core.running):
             self._close_batch()
         for cancelled in effects.cancels:
-            task = self._writer_tasks.get(cancelled)
+            task = self._tunnel_tasks.get(cancelled)
             if task is not None and not task.cancelling():
                 task.cancel()
 
         # Start new work.
         for dial in effects.dials:
             task = spawn(self._run_writer(dial), name=f"writer {dial.writer}")
-            self._writer_tasks[dial.writer] = task
-            task.add_done_callback(partial(self._on_writer_task_done, dial.writer))
+            self._tunnel_tasks[dial.writer] = task
+            task.add_done_callback(partial(self._on_tunnel_task_done, dial.writer))
         for endpoint in effects.probes:
-            self._spawn(self._probe(endpoint), f"probe of {endpoint.worker}")
+            self._spawn_background(self._probe(endpoint), f"probe of {endpoint.worker}")
         is_committing = self._commit_task is not None and not self._commit_task.done()
         if effects.commit is not None and not is_committing:
-            self._commit_task = self._spawn(self._commit(effects.commit), "generation commit")
+            self._commit_task = self._spawn_background(self._commit(effects.commit), "generation commit")
 
         # Notify the owner and any waiting tasks.
         hooks = self._hooks
@@ -488,12 +495,12 @@ class TunnelPool:
         if effects.readiness is not None and hooks.on_readiness is not None:
             run_callback(hooks.on_readiness, effects.readiness)
         if effects.retry_binds:  # Wake the binds that wait now. Later ones wait for the new event.
-            self._state_changed.set()
-            self._state_changed = asyncio.Event()
+            self._retry_binds.set()
+            self._retry_binds = asyncio.Event()
         if effects.released:
-            self._released.set()
+            self._shutdown_complete.set()
         if effects.wake_at is not None:
-            self._set_timer(effects.wake_at)
+            self._set_tick_timer(effects.wake_at)
 
     def _close_batch(self) -> None:
         """Close the next few tunnels and schedule the others. At shutdown, close all of them."""
@@ -536,24 +543,25 @@ class TunnelPool:
             writer = self._writers[record.writer]
             try:
                 route = writer.tunnel.open_locked(
-                    first_payload, self._track_close(RouteUnbound(writer.writer), on_closed)
+                    first_payload, self._close_callback(RouteUnbound(writer.id), on_closed)
                 )
             except ChannelFullError as error:
                 full = error
                 continue
             except TunnelClosedError:
                 continue  # The tunnel is closing, and the core has not been notified yet.
-            self._feed(RouteBound(writer.writer))
+            self._feed(RouteBound(writer.id))
             return route
         if full is not None:
             raise full
         return None
 
     def _load_of(self, writer: WriterId) -> int:
+        """Return a writer's open routes plus the items in its send queue, for the core to compare writers."""
         tunnel = self._writers[writer].tunnel
-        return tunnel.routes + tunnel.writer.waiting_items  # `tunnel.writer` sends its frames. It is no `Writer`.
+        return tunnel.routes + tunnel.writer.waiting_items  # `tunnel.writer` belongs to the tunnel's writer task.
 
-    def _track_close(self, unbound: RouteUnbound, on_closed: OnClosed | None) -> OnClosed:
+    def _close_callback(self, unbound: RouteUnbound, on_closed: OnClosed | None) -> OnClosed:
         """Return a route's close callback, which informs the core and then calls `on_closed`."""
 
         def on_route_closed(route: Route, closed: Closed) -> None:
@@ -564,13 +572,14 @@ class TunnelPool:
         return on_route_closed
 
     async def _wait_for_writer(self, target: WorkerTarget) -> None:
-        state_changed = self._state_changed
-        self._held += 1
+        """Tell the core that a bind found no writer, and wait until it is worth trying again."""
+        retry_binds = self._retry_binds
+        self._waiting_binds += 1
         try:
             self._feed(BindHeld(target))
-            await state_changed.wait()
+            await retry_binds.wait()
         finally:
-            self._held -= 1
+            self._waiting_binds -= 1
 
     def _on_control(self, tunnel: Tunnel, payload: bytes) -> None:
         if self._hooks.on_control is not None and tunnel.tunnel_id in self._by_tunnel:
@@ -580,30 +589,30 @@ class TunnelPool:
         writer = self._by_tunnel.pop(tunnel.tunnel_id, None)
         if writer is None:
             return  # The tunnel was never published.
-        del self._writers[writer.writer]
-        record = self._core.inventory.get(writer.writer)
+        del self._writers[writer.id]
+        record = self._core.inventory.get(writer.id)
         superseded = record is not None and record.superseded
-        self._feed(WriterEnded(writer.writer, _end_reason(closed)))
+        self._feed(WriterEnded(writer.id, _end_reason(closed)))
         if self._hooks.on_writer_lost is not None:
             run_callback(self._hooks.on_writer_lost, writer, WriterLoss(closed, superseded))
 
-    def _set_timer(self, wake_at: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        delay = max(0.001, wake_at - self._clock())
-        self._timer = asyncio.get_running_loop().call_later(delay, self._tick)
+    def _set_tick_timer(self, wake_at: float) -> None:
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
+        delay = max(_MIN_TICK_DELAY_S, wake_at - self._clock())
+        self._tick_timer = asyncio.get_running_loop().call_later(delay, self._tick)
 
     def _tick(self) -> None:
         """Report changes in the tunnels' health to the core, and let it act on the time that has passed."""
-        self._timer = None
+        self._tick_timer = None
         for writer in tuple(self._writers.values()):
-            reasons = frozenset(reason.value for reason in writer.tunnel.health.reasons)
-            record = self._core.inventory.get(writer.writer)
-            if record is not None and reasons != record.degraded:
-                self._feed(HealthChanged(writer.writer, reasons))
+            degraded_reasons = frozenset(reason.value for reason in writer.tunnel.health.reasons)
+            record = self._core.inventory.get(writer.id)
+            if record is not None and degraded_reasons != record.degraded:
+                self._feed(HealthChanged(writer.id, degraded_reasons))
         self._feed(Tick())
 
-    def _spawn(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
+    def _spawn_background(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
         task = spawn(work, name=name)
         self._background_tasks.add(task)
         task.add_done_callback(self._background_tasks.discard)

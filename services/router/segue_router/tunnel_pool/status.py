@@ -1,4 +1,9 @@
-"""Convert the tunnel pool's telemetry and settings to the protobuf message that GetPool returns."""
+"""Convert the tunnel pool's telemetry and settings to the protobuf message that GetPool returns.
+
+The pool admin API calls `status_to_proto` with a snapshot of the pool. Its helpers each copy one part of that
+snapshot (a view from `core.telemetry`) into the matching message. Durations change from seconds to milliseconds, and
+enums become their string values. `pool.proto` documents every field.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from segue_router.tunnel_pool.pool import PoolStatus
 
 def policy_to_strings(policy: PoolPolicy) -> dict[str, str]:
     """Return every setting in the text form that SetPoolPolicy accepts."""
-    return {name: _format_setting(value) for name, value in policy}
+    return {name: _format_setting(value) for name, value in policy}  # A pydantic model yields its fields.
 
 
 def _format_setting(value: object) -> str:
@@ -23,66 +28,69 @@ def _format_setting(value: object) -> str:
 
 
 def status_to_proto(status: PoolStatus, policy: PoolPolicy) -> pool_pb2.PoolStatus:
-    """Build the message, whose fields are documented in `pool.proto`."""
+    """Build the whole response from a snapshot and the current settings."""
     pool = status.pool
     return pool_pb2.PoolStatus(
         readiness=pool.readiness.state.value,
-        missing_cells=pool.readiness.missing,
+        missing_cells=pool.readiness.missing,  # Cells with too few tunnels.
         generation=pool.generation,
-        map=_map(pool.map),
-        pending=_pending(pool.pending) if pool.pending is not None else None,
-        next_reinit_ms=_ms(pool.next_reinit_s),
-        missing=_groups(pool.missing_groups),
-        missing_at_commit=_groups(pool.missing_at_commit),
-        writers=map(_writer, pool.writers),
-        endpoints=map(_endpoint, pool.endpoints),
+        map=_endpoint_map_to_proto(pool.map),
+        pending=_pending_generation_to_proto(pool.pending) if pool.pending is not None else None,
+        next_reinit_ms=_to_ms(pool.next_reinit_s),
+        missing=_cell_families_to_proto(pool.missing_groups),  # No tunnel accepts routes for these.
+        missing_at_commit=_cell_families_to_proto(pool.missing_at_commit),
+        writers=[_writer_to_proto(writer) for writer in pool.writers],
+        endpoints=[_endpoint_to_proto(endpoint) for endpoint in pool.endpoints],
         cells=dict(pool.by_cell),
-        counters=_counters(status),
+        counters=_counters_to_proto(status),
         routes=status.routes,
-        bindings=status.bindings,
-        permits=status.permits,
-        held=status.held,
+        bindings=status.bindings,  # Open routes, plus closed ones that await cleanup.
+        permits=status.cleanup_permits,
+        held=status.waiting_binds,
         policy=policy_to_strings(policy),
     )
 
 
-def _ms(seconds: float | None) -> int:
+def _to_ms(seconds: float | None) -> int:
     """Convert to milliseconds. A duration is at least 1, because 0 means "not set" in the message."""
     return 0 if seconds is None else max(1, round(seconds * 1_000))
 
 
-def _groups(groups: Iterable[CellFamily]) -> list[pool_pb2.CellFamily]:
+def _cell_families_to_proto(groups: Iterable[CellFamily]) -> list[pool_pb2.CellFamily]:
+    """Convert pairs of a cell and an IP address family."""
     return [pool_pb2.CellFamily(cell=group.cell, family=group.family) for group in groups]
 
 
-def _map(view: MapView) -> pool_pb2.EndpointMapStatus:
+def _endpoint_map_to_proto(view: MapView) -> pool_pb2.EndpointMapStatus:
+    """Convert the map's versions. A map is read, accepted once it is stable, and then committed with a generation."""
     return pool_pb2.EndpointMapStatus(
-        hash=view.hash,
+        hash=view.hash,  # This field and the next two describe the accepted map.
         revision=view.revision,
-        age_ms=_ms(view.age_s),
+        age_ms=_to_ms(view.age_s),
         committed_hash=view.committed_hash,
         committed_revision=view.committed_revision,
         revision_read=view.revision_read,
-        read_age_ms=_ms(view.read_age_s),
+        read_age_ms=_to_ms(view.read_age_s),
     )
 
 
-def _pending(view: PendingView) -> pool_pb2.PendingGeneration:
+def _pending_generation_to_proto(view: PendingView) -> pool_pb2.PendingGeneration:
+    """Convert the generation whose tunnels are being dialed."""
     return pool_pb2.PendingGeneration(
         generation=view.generation,
         replace_all=view.replace_all,
         triggers=view.triggers,
-        age_ms=_ms(view.age_s),
-        waiting_ms=_ms(view.waiting_s),
+        age_ms=_to_ms(view.age_s),
+        waiting_ms=_to_ms(view.waiting_s),
         writers=view.writers,
-        deficit=view.deficit,
-        ratio=view.ratio,
-        missing=_groups(view.missing_groups),
-        obstacle=view.obstacle.value,
+        deficit=view.deficit,  # Tunnels still needed to reach every floor.
+        ratio=view.ratio,  # The fraction of endpoints or of cell families that it covers, whichever is smaller.
+        missing=_cell_families_to_proto(view.missing_groups),
+        obstacle=view.obstacle.value,  # Why it cannot replace the active generation yet, or empty.
     )
 
 
-def _writer(view: WriterView) -> pool_pb2.PoolWriter:
+def _writer_to_proto(view: WriterView) -> pool_pb2.PoolWriter:
     return pool_pb2.PoolWriter(
         id=view.writer,
         worker=view.worker,
@@ -92,24 +100,24 @@ def _writer(view: WriterView) -> pool_pb2.PoolWriter:
         contour=view.contour.value,
         generation=view.generation,
         epoch=view.epoch,
-        age_ms=_ms(view.age_s),
-        contour_ms=_ms(view.contour_age_s),
-        routes=view.bound,
-        idle_ms=_ms(view.idle_s),
+        age_ms=_to_ms(view.age_s),
+        contour_ms=_to_ms(view.contour_age_s),
+        routes=view.bound,  # Open routes.
+        idle_ms=_to_ms(view.idle_s),
         degraded=view.degraded,
         replacement=view.replacement.value,
-        fallback=view.fallback,
+        fallback=view.fallback,  # It is draining, but accepts routes as a last resort.
         closing=view.closing.value if view.closing is not None else "",
     )
 
 
-def _endpoint(view: EndpointView) -> pool_pb2.PoolEndpoint:
+def _endpoint_to_proto(view: EndpointView) -> pool_pb2.PoolEndpoint:
     return pool_pb2.PoolEndpoint(
         worker=view.key.worker,
         address=view.key.address,
         cells=view.cells,
-        listed=view.listed,
-        vanished_ms=_ms(view.vanished_s),
+        listed=view.listed,  # Whether it is in the endpoint map.
+        vanished_ms=_to_ms(view.vanished_s),  # Time since it left the map.
         drained=view.drained,
         floor=view.floor,
         floor_reason=view.reason.value,
@@ -120,7 +128,7 @@ def _endpoint(view: EndpointView) -> pool_pb2.PoolEndpoint:
     )
 
 
-def _counters(status: PoolStatus) -> pool_pb2.PoolCounters:
+def _counters_to_proto(status: PoolStatus) -> pool_pb2.PoolCounters:
     pool: PoolSnapshot = status.pool
     return pool_pb2.PoolCounters(
         dials=pool.dials,

@@ -59,7 +59,7 @@ from segue_router.workers.direct_calls import DirectCallError, DirectCalls
 from segue_router.workers.heartbeat_order import HeartbeatOrder
 
 _CANCEL_LINGER_S = 5.0  # How long a cancelled assignment's route stays open for the worker's last messages.
-_SETTLE_S = 0.1
+_SETTLE_S = 0.1  # The default of `Assignments.settle_s`.
 
 log = get_logger(__name__)
 
@@ -75,7 +75,7 @@ class _Assignment:
     forward: Callable[[bytes], None]  # Sends a token run to the requester.
     route: Route | None = None  # None while the route is opening, and for a direct call.
     task: asyncio.Task[None] | None = None  # Set once the assignment's task has started.
-    closed: asyncio.Event = field(default_factory=asyncio.Event)  # The state machine expects no more messages.
+    ended: asyncio.Event = field(default_factory=asyncio.Event)  # The state machine expects no more messages.
     cancelled: bool = False
     linger_timer: asyncio.TimerHandle | None = None  # Closes the route after a cancellation.
 
@@ -83,8 +83,8 @@ class _Assignment:
     def worker(self) -> str:
         return self.candidate.worker
 
-    def relay(self, payload: bytes) -> bool:
-        """Return whether the payload is a token run. If so, forward it unless it is late or repeated."""
+    def consume_token_run(self, payload: bytes) -> bool:
+        """Forward a token run, or drop it if it is late or repeated. Return False if the payload is no token run."""
         run = read_run(payload)
         if run is None:
             return False
@@ -126,9 +126,9 @@ class Assignments:
     def offer(self, effect: SendOffer, forward: Callable[[bytes], None]) -> None:
         """Start sending an offer. `forward` gets its token runs. A failure to send it becomes `RouteDropped`."""
         offer = effect.offer
-        headers = self._spans.start_attempt(offer)
-        trace = TraceContext(*headers)
-        if trace != offer.request.trace:
+        trace_headers = self._spans.start_attempt(offer)
+        trace = TraceContext(*trace_headers)
+        if trace != offer.request.trace:  # The worker's spans belong under this attempt's span.
             offer = replace(offer, request=replace(offer.request, trace=trace))
         assignment = _Assignment(offer.assignment, offer.candidate, offer.epoch, effect.output, forward)
         self._active[assignment.id] = assignment
@@ -152,12 +152,13 @@ class Assignments:
         """Release the route or direct call of an assignment that has ended."""
         self._spans.finish_attempt(effect)
         assignment = self._active.get(effect.assignment)
-        if assignment is None or assignment.closed.is_set():
+        if assignment is None or assignment.ended.is_set():
             return
-        assignment.closed.set()
+        assignment.ended.set()
 
         if assignment.route is None:
-            # The task is still waiting for a route, or is running a direct call.
+            # The task is still waiting for a route, or is running a direct call. It is the current task if one of its
+            # own messages made the machine close the assignment.
             if assignment.task is not None and assignment.task is not asyncio.current_task():
                 assignment.task.cancel()
         elif assignment.cancelled:
@@ -171,7 +172,7 @@ class Assignments:
         """Send the offer and relay the worker's messages until the assignment ends."""
         assignment.task = asyncio.current_task()
         try:
-            if assignment.closed.is_set():
+            if assignment.ended.is_set():
                 return
             target = WorkerTarget(assignment.worker, offer.epoch)
             # The worker may have just lost its tunnels. With the default policy, `bind` waits for a new one.
@@ -203,8 +204,10 @@ class Assignments:
             async with aclosing(self._direct_calls.run(offer)) as messages:
                 async for message in messages:
                     if isinstance(message, bytes):
-                        assignment.relay(message)
-                    elif not self._dispatch(assignment, message):
+                        assignment.consume_token_run(message)
+                        continue
+                    keep_reading = self._dispatch(assignment, message)
+                    if not keep_reading:
                         return
         except DirectCallError as error:
             self._report_dropped(assignment, f"direct call: {error}")
@@ -214,34 +217,40 @@ class Assignments:
     async def _relay_route(self, assignment: _Assignment, route: Route) -> None:
         try:
             while True:
-                # While this task waits, the tunnel passes token runs to `relay` without waking it. Only the runs that
-                # arrived while it had other work are returned here.
-                payload = await route.receive(intercept=assignment.relay)
-                if assignment.relay(payload):
+                # While this task waits, the tunnel passes token runs to `intercept` without waking it. Only the runs
+                # that arrived while it had other work are returned here.
+                payload = await route.receive(intercept=assignment.consume_token_run)
+                if assignment.consume_token_run(payload):
                     continue
 
                 message = self._codec.decode(payload)
                 if isinstance(message, Result):
                     await self._dispatch_after_heartbeat(assignment, message)
-                    if assignment.closed.is_set():  # The state machine may ignore a result, such as a stale one.
+                    if assignment.ended.is_set():  # The state machine may ignore a result, such as a stale one.
                         return
-                elif not self._dispatch(assignment, message):
-                    return
+                else:
+                    keep_reading = self._dispatch(assignment, message)
+                    if not keep_reading:
+                        return
         except WireError as error:
             log.warning("invalid message from worker", worker=assignment.worker, reason=error.reason)
             self._report_dropped(assignment, f"invalid message: {error.reason}")
         except RouteClosedError as error:
             closed = error.closed
             if closed.reason is CloseReason.PEER_LOST:
-                await wait_until_set(assignment.closed, self.settle_s)
+                await wait_until_set(assignment.ended, self.settle_s)
             self._report_dropped(assignment, f"route closed: {closed.reason.label} {closed.detail}".rstrip())
 
     async def _dispatch_after_heartbeat(self, assignment: _Assignment, result: Result) -> None:
-        """Delay a result until the heartbeat that reports the request's new KV cache has arrived."""
+        """Delay a result until the heartbeat that reports the request's new KV cache has arrived.
+
+        Routing needs that report for the client's next turn. `result.heartbeat` is the heartbeat's sequence number.
+        The wait also ends after a short timeout, or when the worker is lost.
+        """
         dispatched: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        # If the worker is lost meanwhile, the callback runs just before the machine learns of the loss. Dispatching
-        # here, and not after the `await`, lets the request complete instead of being resumed.
+        # If the worker is lost meanwhile, `dispatch` runs just before the machine learns of the loss. Dispatching
+        # inside it, and not after the `await`, lets the request complete instead of being resumed.
         def dispatch() -> None:
             if not dispatched.done():
                 dispatched.set_result(None)
@@ -261,17 +270,17 @@ class Assignments:
                 self._feed(ReplyReceived(assignment.worker, message))
                 # Keep reading after an acceptance even if the assignment has ended here. The machine then sends
                 # another cancel, to which the worker will respond with a result.
-                return message.accepted or not assignment.closed.is_set()
+                return message.accepted or not assignment.ended.is_set()
             case Delta():
                 self._feed(DeltaReceived(assignment.worker, message))
             case Result():
                 self._feed(ResultReceived(assignment.worker, message))
-                return not assignment.closed.is_set()
-            case _:
+                return not assignment.ended.is_set()
+            case _:  # A valid message that does not belong on a route.
                 self._codec.counts["out-of-place"] += 1
         return True
 
     def _report_dropped(self, assignment: _Assignment, reason: str) -> None:
-        if not assignment.closed.is_set():
-            assignment.closed.set()
+        if not assignment.ended.is_set():
+            assignment.ended.set()
             self._feed(RouteDropped(assignment.id, assignment.worker, assignment.epoch, reason))

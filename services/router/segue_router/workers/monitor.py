@@ -9,12 +9,16 @@ which worker processes are alive, and then updates:
 - the tunnel pool, with the worker process that each tunnel leads to.
 
 A worker process is identified by its worker id and its epoch, which grows with each restart. The router has several
-tunnels to each process and elects one of them to carry the heartbeats.
+tunnels to each process and elects one of them to carry the heartbeats. A heartbeat lists only the changes to the
+worker's caches, so after a lost one the router asks for a snapshot of all of them.
+
+Timeouts use `listening_ms`, which stops while this router is stalled. The fleet's timestamps use the ordinary `now_ms`.
 
 The monitor also sets three flags on the fleet's view of a worker:
 
     withheld       No tunnel to the worker accepts new requests. `view.draining` is then true as well.
-    expired        The worker has left the endpoint map, and the pool's grace period for it is over.
+    expired        The worker has left the endpoint map, and the pool's grace period for it is over. Its streams are
+                   handed over as if it were draining.
     unresponsive   The worker has missed a heartbeat, but does not count as lost yet.
 """
 
@@ -64,17 +68,17 @@ class _OpenTunnel:
     tunnel: Tunnel
     worker: str
     address: str
-    epoch: int = 0  # The epoch reported to the pool, or 0 until a heartbeat has confirmed one.
-    frames: int = 0  # The number of received frames at the last check.
+    reported_epoch: int = 0  # The epoch that the pool was told, or 0 until a heartbeat has confirmed one.
+    frames_at_last_check: int = 0  # The tunnel's count of received frames.
 
 
 class WorkerMonitor:
     """Feed tunnel events and heartbeats to the discovery registry and apply its effects.
 
-    The tunnel pool calls the monitor, and passes itself to the methods that query or update it.
+    `WorkerTunnels` calls the monitor from the tunnel pool's callbacks, and passes the pool to the methods that use it.
 
     Attributes:
-        registry: The live worker processes and their tunnels.
+        registry: The live worker processes and their tunnels. It is unrelated to the pool's registry of routes.
         fleet: The load, costs and cached prefixes of each worker, on which routing is based.
         order: The results that are waiting for a heartbeat.
         losses: The number of workers that became unavailable, by reason.
@@ -95,12 +99,13 @@ class WorkerMonitor:
         self.codec = codec
         self._machine = machine  # Only read here; changes go through `feed`.
         self._feed = feed
-        # `run` checks the workers at each step of this clock, `STEPS` times within `expiry_ms`.
-        self._clock = SilenceClock(config.expiry_ms / 1_000 / STEPS)
+        check_interval_s = config.expiry_ms / 1_000 / STEPS  # A silent worker is lost after `STEPS` checks.
+        self._clock = SilenceClock(check_interval_s)
         self._tunnels: dict[int, _OpenTunnel] = {}  # By tunnel id.
-        self._unidentified: dict[int, _OpenTunnel] = {}  # The tunnels without an epoch.
-        self._covered: set[tuple[str, str]] = set()  # The fingerprints and tokenizers that have a ready worker.
+        self._unidentified: dict[int, _OpenTunnel] = {}  # The tunnels that have no `reported_epoch` yet.
+        self._served: set[tuple[str, str]] = set()  # The (fingerprint, tokenizer) pairs that have a ready worker.
         self._leaving = LeavingWorkers()  # The draining and unresponsive workers at the last check.
+        # For each worker id, the epoch whose loss has been logged. Its next heartbeat removes the entry.
         self._reported_lost_epochs: LRUCache[str, int] = LRUCache(config.workers_remembered)
 
     def listening_ms(self) -> float:
@@ -110,7 +115,7 @@ class WorkerMonitor:
     def tunnel_opened(self, pool: TunnelPool, tunnel: Tunnel, worker: str, address: str, epoch: int) -> None:
         """Register a new tunnel. `epoch` is the one that the endpoint map listed when the tunnel was dialed."""
         record = self.registry.record(worker)
-        if record is not None and record.epoch > epoch and address in self._addresses(record):
+        if record is not None and record.epoch > epoch and address in self._connected_addresses(record):
             epoch = record.epoch  # Heartbeats from this address have already shown a newer process.
 
         entry = _OpenTunnel(tunnel, worker, address)
@@ -151,25 +156,28 @@ class WorkerMonitor:
         """Exclude workers from routing while their tunnels accept no new requests, for example during a drain."""
         for worker in self.fleet.views():
             self.fleet.withhold(worker, withheld=not pool.can_bind(WorkerTarget(worker)))
-        self._replan_if_coverage_changed()
+        self._replan_if_served_models_changed()
 
     async def run(self) -> None:
         """Check for workers that have stopped sending, until cancelled."""
         while True:
-            await self._clock.step()
+            await self._clock.step()  # This sleeps until the next check is due.
             now = self.listening_ms()
             # Any frame shows that a worker is alive. Comparing counts here keeps that check off the hot path.
             for tunnel_id, entry in self._tunnels.items():
-                if entry.frames != entry.tunnel.frames_received:
-                    entry.frames = entry.tunnel.frames_received
+                if entry.frames_at_last_check != entry.tunnel.frames_received:
+                    entry.frames_at_last_check = entry.tunnel.frames_received
                     self.registry.frame_received(tunnel_id, now)
             self._apply(self.registry.tick(now))
             self._report_leaving_workers()
 
     def _apply(self, effects: Sequence[DiscoveryEffect]) -> None:
+        """Apply the registry's effects, except `HeartbeatAccepted`, which `control_received` handles itself."""
         for effect in effects:
             match effect:
                 case Elect():
+                    # `term` numbers the elections, so that the worker can ignore a late one. `sequence` is the last
+                    # heartbeat that arrived, from which the worker continues.
                     self._send_control(effect.tunnel, ElectTunnel(effect.term, effect.sequence))
                 case AskSnapshot():
                     self._send_control(effect.tunnel, SnapshotRequest())
@@ -178,10 +186,10 @@ class WorkerMonitor:
                 case RoutesEnded():
                     pass  # `Assignments` reports each closed route itself.
                 case WorkerUnavailable():
-                    self.order.release_all(effect.worker)
+                    self.order.release_all(effect.worker)  # Deliver its waiting results before the loss is known.
                     self._report_loss(effect)
                     self._feed(effect)
-                    self._replan_if_coverage_changed()
+                    self._replan_if_served_models_changed()
 
     def _report_loss(self, event: WorkerUnavailable) -> None:
         """Log and count a loss once per outage.
@@ -208,9 +216,9 @@ class WorkerMonitor:
         view = self.fleet.views()[heartbeat.worker]
         view.expired = not pool.has_endpoint(heartbeat.worker)
         # These two checks visit every worker, so they run only if this heartbeat may have changed their result.
-        serves_new_model = not self._covered.issuperset(_coverage(heartbeat))
+        serves_new_model = not self._served.issuperset(_served_models(heartbeat))
         if view.draining or serves_new_model:
-            self._replan_if_coverage_changed()
+            self._replan_if_served_models_changed()
         if heartbeat.draining or view.expired:
             self._report_leaving_workers()
 
@@ -226,15 +234,16 @@ class WorkerMonitor:
         self._leaving = self.fleet.leaving()
         for worker, epoch in sorted(set(self._leaving.unresponsive).difference(before.unresponsive)):
             log.info("worker unresponsive", worker=worker, epoch=epoch)
-        if self._leaving.processes or before.processes:  # An empty report replaces the last one that listed any.
+        # Each report replaces the previous one, so an empty report is needed once, when the last such worker is gone.
+        if self._leaving.processes or before.processes:
             self._feed(self._leaving)
 
-    def _replan_if_coverage_changed(self) -> None:
+    def _replan_if_served_models_changed(self) -> None:
         """Plan all queued requests again if a model has gained its first ready worker or lost its last one."""
         ready = (view for view in self.fleet.views().values() if not view.draining)
-        before = self._covered
-        self._covered = {pair for view in ready for pair in _coverage(view.heartbeat)}
-        if before != self._covered and self._machine.waiting:
+        before = self._served
+        self._served = {pair for view in ready for pair in _served_models(view.heartbeat)}
+        if before != self._served and self._machine.waiting:
             self._feed(CoverageChanged())
 
     def _identify_tunnels(self, pool: TunnelPool, worker: str) -> None:
@@ -243,22 +252,23 @@ class WorkerMonitor:
         Only one tunnel carries heartbeats. Unidentified tunnels to the same address are assumed to share its epoch.
         """
         record = self.registry.record(worker)
-        if record is None or not record.sequence:
+        if record is None or record.sequence == 0:
             return  # No heartbeat has confirmed the worker's epoch yet.
 
+        # A tunnel that was dialed under an outdated epoch is not in `record.tunnels`. `rebind_tunnel` adds it.
         for tunnel_id, entry in self._unidentified.items():
-            if entry.worker == worker and entry.address in self._addresses(record):
+            if entry.worker == worker and entry.address in self._connected_addresses(record):
                 self._apply(self.registry.rebind_tunnel(tunnel_id, record.epoch))
 
         for tunnel_id in record.tunnels:
             entry = self._tunnels[tunnel_id]
-            if entry.epoch != record.epoch:
-                entry.epoch = record.epoch
+            if entry.reported_epoch != record.epoch:
+                entry.reported_epoch = record.epoch
                 self._unidentified.pop(tunnel_id, None)
                 # Deferred because this may run inside the pool's own callback for the new tunnel.
                 asyncio.get_running_loop().call_soon(pool.identify, entry.tunnel, record.epoch)
 
-    def _addresses(self, record: WorkerRecord) -> set[str]:
+    def _connected_addresses(self, record: WorkerRecord) -> set[str]:
         return {self._tunnels[tunnel_id].address for tunnel_id in record.tunnels}
 
     def _send_control(self, tunnel_id: int, message: ElectTunnel | SnapshotRequest) -> None:
@@ -273,6 +283,6 @@ class WorkerMonitor:
             return
 
 
-def _coverage(heartbeat: Heartbeat) -> list[tuple[str, str]]:
+def _served_models(heartbeat: Heartbeat) -> list[tuple[str, str]]:
     """Return the pairs of fingerprint and tokenizer that a worker serves."""
     return [(fingerprint, heartbeat.tokenizer) for fingerprint in heartbeat.models]

@@ -108,7 +108,7 @@ class WorkerTunnels:
 
     def _on_writer_up(self, writer: Writer) -> None:
         endpoint = writer.endpoint
-        log.info("worker connected", worker=endpoint.worker, address=endpoint.address, writer=writer.writer)
+        log.info("worker connected", worker=endpoint.worker, address=endpoint.address, writer=writer.id)
         self._monitor.tunnel_opened(self.pool, writer.tunnel, endpoint.worker, endpoint.address, endpoint.epoch)
 
     def _on_writer_lost(self, writer: Writer, loss: WriterLoss) -> None:
@@ -116,7 +116,7 @@ class WorkerTunnels:
         emit(
             "tunnel retired" if loss.orderly else "worker disconnected",
             worker=writer.endpoint.worker,
-            writer=writer.writer,
+            writer=writer.id,
             reason=loss.closed.reason.label,
             detail=loss.closed.detail,
         )

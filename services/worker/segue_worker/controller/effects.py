@@ -90,7 +90,7 @@ class EmitDelta:
 
 @dataclass(frozen=True, slots=True)
 class EmitRun:
-    """Send later tokens on the assignment's route. Most runs come from `WorkerMachine.next_run` instead."""
+    """Send later tokens on the assignment's route. Most runs come from `WorkerMachine.try_count_tokens` instead."""
 
     tunnel: int
     assignment: AssignmentId

@@ -134,7 +134,7 @@ class PrefillDone:
 
 @dataclass(frozen=True, slots=True)
 class TokensSampled:
-    """One engine step generated these tokens, and the fast path, `WorkerMachine.next_run`, did not handle them."""
+    """One engine step generated these tokens, and `WorkerMachine.try_count_tokens` did not handle them."""
 
     assignment: AssignmentId
     tokens: tuple[int, ...]

@@ -2,7 +2,18 @@
 
 `endpoint.interpreter` passes each event (see `events`) and the time to `WorkerMachine.handle`, and applies the effects
 that it returns (see `effects`) in order. The simulator does the same. Most tokens change nothing but a count, so the
-interpreter first tries `next_run` for them, which needs no event or effect.
+interpreter first passes them to `try_count_tokens`, which needs no event or effect.
+
+The machine owns the phases, and keeps four other concerns in classes of their own:
+
+    shares.TenantShares                  chooses the assignment that gets a lane, and the ones to preempt
+    growth.ReservationGrowth             decides when an answer needs more pages
+    starvation.StarvationReservations    keeps capacity free for starved requests
+    attempts.SeenAttempts                detects duplicate offers
+
+"Reservation" alone always means the pages that the engine has set aside for an assignment. A starvation reservation has
+no pages, and only makes the worker decline competing offers. A place is one of the `max_requests` assignments that the
+worker may have at once.
 
 The life of an assignment
 -------------------------
@@ -24,7 +35,8 @@ An offer that passes the admission checks goes through these phases. The phases 
     VOIDED      It was cancelled before the engine answered the request for pages.
     GONE        The machine has forgotten it.
 
-`TABLE` lists the legal transitions.
+An assignment begins in RESERVING, or in CLAIMING if it must preempt others for a place. `TABLE` lists the legal
+transitions from there.
 
 Admission
 ---------
@@ -36,7 +48,11 @@ than the router predicted. The checks read these fields:
     offer.candidate             The router's prediction for this worker. A `tier` below PEER is on the worker itself.
     offer.starved_ms            How long a starved request has waited. It is 0 for all other requests.
     offer.reserve_if_declined   The router asks for a starvation reservation.
+    offer.suspect               The prompt may have crashed a worker. The router sends it only to the newest worker.
     pages.total                 The size of the KV cache. It is 0 if the event has no page counts: no limit is known.
+
+Only one suspect at a time may be in the engine without a token, so that another crash points to one prompt. Further
+suspects are accepted, but stay WAITING.
 
 Cancellation
 ------------
@@ -48,21 +64,13 @@ Preemption
 ----------
 A preemption is a cancel whose result is PREEMPTED, after which the router resumes the request. `shares` chooses the
 victims, for example when a tenant has less than its fair share. An offer that needs its victims' pages is CLAIMING
-until they are released. A starved request that may preempt nothing gets a starvation reservation instead (see
-`starvation`).
+until they are released. A starved request that may preempt nothing gets a starvation reservation instead.
 
 Growing reservations
 --------------------
-A reservation covers the input and the next `growth_tokens` of output. An assignment's state tracks that in output
-tokens: `reserved_tokens` are covered, `max_tokens` is the most that this worker can generate for it, and at
-`growth_check_at` the machine next decides about growth. For example, if `growth_tokens` is 64:
-
-    generated   action
-    32          Half is used, so the reservation grows to 96. The engine never has to wait for that.
-                If the KV cache is full, the growth is retried after every release, and on a timer.
-    48          If it has still not grown, only a quarter is left, so assignments are preempted.
-
-Offers must leave some KV cache free for this growth, which is called the headroom.
+A reservation covers the input and the next `growth_tokens` of output, and grows whenever half of those are used. If the
+KV cache is full, the growth is retried after every release and on a timer. Assignments are preempted for it only when a
+quarter is left. To make that rare, offers must leave some KV cache free, which is called the headroom.
 
 An answer that fills this worker's context or whole KV cache is preempted, because another worker may be larger.
 
@@ -110,16 +118,15 @@ from segue.protocol.messages import (
     TokenLogprobs,
     TokenRun,
 )
+from segue_worker.controller.attempts import SeenAttempts
 from segue_worker.controller.config import WORKER_CONFIG, WorkerConfig
 from segue_worker.controller.effects import (
     EmitDelta,
     EmitResult,
     EmitRun,
-    Grow,
     Release,
     Reply,
     Reserve,
-    SetGrowthTimer,
     StartRestore,
     StartRun,
     Stop,
@@ -149,6 +156,7 @@ from segue_worker.controller.events import (
     WorkerEvent,
 )
 from segue_worker.controller.fences import WorkerFence
+from segue_worker.controller.growth import GrowthAction, PendingReleases, ReservationGrowth
 from segue_worker.controller.shares import MIN_RUN_TOKENS, LaneGrant, Resource, TenantShares
 from segue_worker.controller.starvation import StarvationReservations
 from segue_worker.controller.state import AssignmentState, Phase
@@ -182,8 +190,8 @@ _CLOSED = frozenset({Phase.VOIDED, Phase.ENDING, Phase.FENCED})
 # In these phases, a request is reported as waiting.
 _NOT_STARTED = frozenset({Phase.CLAIMING, Phase.RESERVING, Phase.RESTORING, Phase.WAITING, Phase.QUEUED})
 
-# (current phase, trigger) -> the phases that may follow. A local event without a row is a bug and raises, unless the
-# assignment is closed or gone. Such a late event is ignored and counted (fenced).
+# (current phase, trigger) -> the phases that may follow. An event from the engine or a restore that has no row is a bug
+# and raises, unless the phase is in `_CLOSED` or GONE. Such a late event is ignored and counted (fenced).
 TABLE: dict[tuple[Phase, Trigger], set[Phase]] = {
     # Admission
     (Phase.RESERVING, Trigger.RESERVED): {Phase.RESTORING, Phase.WAITING},
@@ -238,10 +246,6 @@ _TRIGGERS: dict[type[LocalEvent], Trigger] = {
     Quiesced: Trigger.QUIESCED,
 }
 
-_ANY_TUNNEL = None  # Stands in for the tunnel id of a cancel, which applies to offers on every tunnel.
-_GROWTH_RETRY_MS = 100.0
-_RELEASE_DELAY_MS = 200.0  # An engine in another process frees the pages of a released reservation a little later.
-
 
 class _Refusal(NamedTuple):
     """Why an offer cannot be admitted."""
@@ -287,7 +291,7 @@ class WorkerMachine:
         # The time and the effects of the event that is being handled.
         self._now = 0.0
         self._effects: list[WorkerEffect] = []
-        # Whether the event may let a waiting assignment start. Growth and declines do not, and must not cost a search.
+        # Whether the event may let a waiting assignment start. `_fill_lanes` visits every tenant, so it runs only then.
         self._lanes_may_change = False
 
     def _reset(self, epoch: int) -> None:
@@ -300,15 +304,9 @@ class WorkerMachine:
         self._shares = TenantShares(self.config)
         self._starvation = StarvationReservations()
         self._claims: list[AssignmentState] = []  # The CLAIMING assignments, oldest first.
-        # The highest attempt seen per (request id, tunnel), oldest first. The tunnel is part of the key because a
-        # router that takes over a request numbers its attempts from 1 again.
-        self._attempts: dict[tuple[str, int | None], int] = {}
-
-        self._growth_refused: dict[AssignmentState, None] = {}  # The answers that wait to grow, as an ordered set.
-        self._has_growth_timer = False
-        # By victim, the tokens of KV cache that recent preemptions will free.
-        self._freeing: dict[AssignmentId, int] = {}
-        self._freed_at_ms = 0.0  # When the engine's page counts should show those tokens as available.
+        self._attempts = SeenAttempts(self.config.attempts_remembered)
+        self._growth = ReservationGrowth(self.config.growth_tokens, self._shares)
+        self._pending_releases = PendingReleases()
 
     # --- Dispatch ---
 
@@ -333,8 +331,7 @@ class WorkerMachine:
             case DrainExpired():
                 self._on_drain_expired(event)
             case GrowthDue():
-                self._has_growth_timer = False
-                self._retry_growth()
+                self._effects += self._growth.on_timer()
             case Restarted():
                 self._reset(event.epoch)
             case _:
@@ -345,7 +342,7 @@ class WorkerMachine:
             self._fill_lanes()
         self._retry_claims()
         if any(isinstance(effect, Release) for effect in self._effects):
-            self._retry_growth()
+            self._effects += self._growth.retry_waiting()
         return self._effects
 
     def _on_local_event(self, event: LocalEvent) -> None:
@@ -378,7 +375,7 @@ class WorkerMachine:
             case RunFailed():
                 self._on_run_failed(state, event)
             case Quiesced():
-                self._remove(state, Trigger.QUIESCED, release=True)
+                self._remove(state, Trigger.QUIESCED, has_pages=True)
 
     def _state_for(self, event: LocalEvent) -> AssignmentState | None:
         """Return the event's assignment if `TABLE` allows the event, or None if the event is late. Otherwise raise."""
@@ -396,10 +393,10 @@ class WorkerMachine:
             return None
         raise ControllerBugError(state.phase.value, type(event).__name__, str(event.assignment))
 
-    def next_run(
+    def try_count_tokens(
         self, assignment: AssignmentId, tokens: tuple[int, ...], logprobs: tuple[TokenLogprobs, ...] = ()
     ) -> TokenRun | None:
-        """The fast path: count a step's tokens and return the message to send, if they need no decision.
+        """Add a step's tokens to the assignment and return the message to send, if they need no decision.
 
         Returns:
             None if they do need a decision. Nothing has changed then, and the caller must pass the tokens to `handle`
@@ -413,7 +410,7 @@ class WorkerMachine:
         after = before + len(tokens)
         if not 0 < before < after:  # An attempt's first tokens carry its usage, and a step without tokens is a bug.
             return None
-        if after >= state.growth_check_at:
+        if after >= state.growth_check_at:  # The reservation may have to grow.
             return None
         # From `MIN_RUN_TOKENS` on, even a tenant's only assignment may lose its lane to another tenant.
         if before < MIN_RUN_TOKENS <= after:
@@ -484,10 +481,10 @@ class WorkerMachine:
         # Even an offer that is declined proves that the router has abandoned the earlier attempts.
         if offer.epoch == self.epoch:
             self._cancel_earlier_attempts(event)
-            self._remember_attempt(offer.assignment, event.tunnel)
+            self._attempts.add_offer(offer.assignment, event.tunnel)
 
         if refusal is None:
-            self._assignments[offer.assignment] = state
+            self._add(state, Phase.RESERVING)
             self._reserve_within_headroom(state, event)
             return
 
@@ -495,8 +492,7 @@ class WorkerMachine:
         is_full = refusal.reason is DeclineReason.QUEUE_FULL
         victims = self._victims(state, Resource.ASSIGNMENTS, shortfall=1) if is_full else []
         if victims:
-            self._assignments[offer.assignment] = state
-            state.phase = Phase.CLAIMING
+            self._add(state, Phase.CLAIMING)
             self._claim(state, victims)
         else:
             self._decline(state, refusal, event.queue_ms, event.pages)
@@ -542,9 +538,7 @@ class WorkerMachine:
             return _Refusal(DeclineReason.DEADLINE_PASSED, "the deadline has passed")
 
         attempt = offer.assignment.attempt
-        last_offered = self._attempts.get((request.request_id, event.tunnel), 0)
-        last_cancelled = self._attempts.get((request.request_id, _ANY_TUNNEL), 0)
-        last_seen = max(last_offered, last_cancelled)
+        last_seen = self._attempts.highest(request.request_id, event.tunnel)
         if attempt <= last_seen or offer.assignment in self._assignments:
             return _Refusal(DeclineReason.DUPLICATE, f"attempt {max(last_seen, attempt)} was already seen")
 
@@ -561,9 +555,9 @@ class WorkerMachine:
         if any(victim.request.tenant == request.tenant for victim in victims):
             return _Refusal(DeclineReason.INSUFFICIENT_PAGES, "capacity is being freed for another request")
 
-        reservations = self._starvation_reservations(event.pages, self._now)
-        # A reservation holds back a competing request whose input and reserved output exceed its spare tokens.
-        if any(reservation.holds_back(request, state.sequence_tokens) for reservation in reservations):
+        # The offer must not take KV cache that a starved request is waiting for.
+        starved_requests = self._starvation_reservations(event.pages, self._now)
+        if any(starved.holds_back(request, state.sequence_tokens) for starved in starved_requests):
             return _Refusal(DeclineReason.INSUFFICIENT_PAGES, "capacity is reserved for a starved request")
 
         if len(self._assignments) >= self.config.max_requests:
@@ -610,7 +604,7 @@ class WorkerMachine:
     def _on_reserved(self, state: AssignmentState, event: ReservationMade) -> None:
         """Accept the offer, and start its restore if it needs one."""
         if state.phase is Phase.VOIDED:
-            self._remove(state, Trigger.RESERVED, release=True)
+            self._remove(state, Trigger.RESERVED, has_pages=True)
             return
 
         offer = state.offer
@@ -630,7 +624,7 @@ class WorkerMachine:
     def _on_refused(self, state: AssignmentState, event: ReservationRefused) -> None:
         """Claim the missing pages from background work and from tenants above their share, or decline the offer."""
         if state.phase is not Phase.RESERVING:  # It was cancelled meanwhile, and needs no reply.
-            self._remove(state, Trigger.REFUSED, release=False)
+            self._remove(state, Trigger.REFUSED, has_pages=False)
             return
 
         if event.reason is DeclineReason.INSUFFICIENT_PAGES:
@@ -644,13 +638,13 @@ class WorkerMachine:
                 return
 
         self._decline(state, _Refusal(event.reason, event.detail), event.queue_ms, event.pages)
-        self._remove(state, Trigger.REFUSED, release=False)
+        self._remove(state, Trigger.REFUSED, has_pages=False)
 
     def _decline(self, state: AssignmentState, refusal: _Refusal, queue_ms: float, pages: Pages) -> None:
         self.declines[refusal.reason] += 1
         lacks_capacity = refusal.reason in (DeclineReason.INSUFFICIENT_PAGES, DeclineReason.QUEUE_FULL)
         if lacks_capacity and state.offer.reserve_if_declined:
-            self._reserve_for_starved(state, pages)
+            self._renew_starvation_reservation(state, pages)
 
         reply = OfferReply(
             state.offer.assignment,
@@ -672,14 +666,6 @@ class WorkerMachine:
         """Return the prefetches that have neither ended nor been cancelled."""
         states = self._assignments.values()
         return [state for state in states if state.offer.request.prefetch and state.phase not in _CLOSED]
-
-    def _remember_attempt(self, assignment: AssignmentId, tunnel: int | None) -> None:
-        key = (assignment.request_id, tunnel)
-        previous = self._attempts.pop(key, 0)  # Inserting it again makes it the newest entry.
-        self._attempts[key] = max(previous, assignment.attempt)
-        while len(self._attempts) > self.config.attempts_remembered:
-            oldest = next(iter(self._attempts))
-            del self._attempts[oldest]
 
     # --- Claims and starvation reservations ---
 
@@ -705,14 +691,15 @@ class WorkerMachine:
                 self._effects.append(Reserve(state.offer, state.reserved_tokens))
 
     def _starvation_reservations(self, pages: Pages, now_ms: float) -> tuple[StarvationReservation, ...]:
+        """Return the starvation reservations, each with the KV cache that other offers may still take."""
         if self.draining:
             return ()
-        # A starved request also needs a place among `max_requests`. If only one place is left, nothing is spare.
+        # A starved request also needs a place. If only one is left, no competing offer may take anything.
         has_spare_place = len(self._assignments) + 1 < self.config.max_requests
         available_tokens = self._available_tokens(pages) if has_spare_place else 0
         return self._starvation.current(available_tokens, now_ms)
 
-    def _reserve_for_starved(self, state: AssignmentState, pages: Pages) -> None:
+    def _renew_starvation_reservation(self, state: AssignmentState, pages: Pages) -> None:
         """Create or renew the starvation reservation of an offer that is being declined."""
         is_idle = all(other is state for other in self._assignments.values())
         if is_idle:  # No more capacity can come free.
@@ -743,10 +730,11 @@ class WorkerMachine:
     def _fill_lanes(self) -> None:
         """Submit waiting assignments to the engine in fair order, preempting others where the shares demand it."""
         while grant := self._shares.grant_lane():
-            self._start(grant)
+            self._carry_out_grant(grant)
         self._lanes_may_change = False
 
-    def _start(self, grant: LaneGrant) -> None:
+    def _carry_out_grant(self, grant: LaneGrant) -> None:
+        """Preempt the grant's victims, and submit its assignment to the engine."""
         for victim in grant.victims:
             self._preempt(victim)
         state = grant.state
@@ -763,8 +751,9 @@ class WorkerMachine:
         state.computed_tokens = event.computed_tokens
         state.cached_tokens = input_tokens - event.computed_tokens
 
-        # The time since `LaneGranted` is reported in three parts: queued_ms | prefill | first_token_ms. For example, if
-        # the lane was granted at 0 and it is now 100, with parts of 20 and 10, the prefill lasted from 20 to 90.
+        # Only part of the time since `LaneGranted` was this prompt's prefill. The engine first spent `queued_ms` on
+        # earlier prompts in the same batch, and afterwards `first_token_ms` on sampling. For example, if the lane was
+        # granted at 0, it is now 100, and those two are 20 and 10, then the prefill lasted from 20 to 90.
         if state.scheduled_at_ms is None:  # The engine sent no `LaneGranted`.
             state.prefilled_at_ms = self._now
         else:
@@ -779,8 +768,8 @@ class WorkerMachine:
         if len(event.tokens) > left:
             raise ControllerBugError(state.phase.value, "TokensSampled", f"{len(event.tokens)} tokens, {left} are left")
 
-        # Early tokens can let a waiting assignment start. A suspect's first token unblocks the next suspect, and from
-        # `MIN_RUN_TOKENS` on, another tenant may claim this lane.
+        # Early tokens can let a waiting assignment start. After a suspect's first token, the next suspect may enter the
+        # engine. From `MIN_RUN_TOKENS` on, another tenant may claim this lane.
         if state.generated_tokens < MIN_RUN_TOKENS:
             self._lanes_may_change = True
         assignment = state.offer.assignment
@@ -822,67 +811,42 @@ class WorkerMachine:
     # --- Growth ---
 
     def _check_growth(self, state: AssignmentState, pages: Pages) -> None:
-        """Grow the reservation of an answer that has reached `growth_check_at`, preempt it, or set its next check."""
-        # If the context or the KV cache limits the output, the answer must continue on another worker after that.
-        is_limited_here = state.max_tokens < state.offer.request.max_new_tokens
-        if state.generated_tokens >= state.max_tokens:
-            if is_limited_here:
+        """Act on an answer that has reached the token count at which its reservation must be examined."""
+        match self._growth.on_check_due(state):
+            case GrowthAction.GROW:
+                self._grow_or_yield(state, pages)
+            case GrowthAction.PREEMPT:
                 self._preempt(state)
-            return
+            case GrowthAction.NOTHING:
+                pass
 
-        if state.reserved_tokens == state.max_tokens:  # There is nothing left to reserve.
-            never = state.max_tokens + 1
-            state.growth_check_at = state.max_tokens if is_limited_here else never
-            return
-
-        grow_at = state.reserved_tokens - self.config.growth_tokens // 2
-        if state.generated_tokens < grow_at:
-            state.growth_check_at = grow_at
-            return
-
-        # The growth is due. This is also the moment at which a long answer yields to requests that wait.
+    def _grow_or_yield(self, state: AssignmentState, pages: Pages) -> None:
+        """Grow a reservation, unless the answer has generated its quantum and must yield to a waiting request."""
         grant = self._shares.reassign_lane(state, self._now)
-        if grant:
-            self._start(grant)
+        if grant:  # This answer is the grant's victim.
+            self._carry_out_grant(grant)
             return
         self._preempt_for_starved(state, pages)
         if state.phase is Phase.DECODING:  # Otherwise it was one of the victims.
-            self._grow(state)
-
-    def _grow(self, state: AssignmentState) -> None:
-        """Ask the engine to extend a reservation, and count that as done unless `GrowthRefused` follows."""
-        growth_tokens = self.config.growth_tokens
-        self._growth_refused.pop(state, None)
-        state.reserved_before_growth = state.reserved_tokens
-        self._shares.resize(state, min(state.generated_tokens + growth_tokens, state.max_tokens))
-        state.growth_check_at = state.reserved_tokens - growth_tokens // 2
-        self._effects.append(Grow(state.offer.assignment, state.reserved_tokens))
-
-    def _retry_growth(self) -> None:
-        """Try the refused growths again, for the oldest request first."""
-        for state in sorted(self._growth_refused, key=lambda state: state.received_at_ms):
-            self._grow(state)
+            self._effects.append(self._growth.grow(state))
 
     def _on_growth_refused(self, state: AssignmentState) -> None:
         """Undo the growth. Wait for other answers to end, and preempt only when the reservation is about to run out."""
-        growth_tokens = self.config.growth_tokens
         self._transition(state, Trigger.GROWTH_REFUSED, Phase.DECODING)
-        self._shares.resize(state, state.reserved_before_growth)
-        self._growth_refused[state] = None
+        self._growth.on_refused(state)
 
-        preempt_at = state.reserved_tokens - growth_tokens // 4
-        if state.generated_tokens < preempt_at:
-            state.growth_check_at = preempt_at
-        else:
-            state.growth_check_at = state.max_tokens  # A release or the timer causes the next try, and no token does.
-            # Free enough for every answer that waits to grow. A victim leaves `_growth_refused`, so the loop also ends
-            # if this answer becomes a victim itself.
-            while state in self._growth_refused and self._freeing_tokens() < len(self._growth_refused) * growth_tokens:
+        if self._growth.is_running_out(state):
+            # Free enough for every answer that waits to grow. A victim stops waiting, so the loop also ends if this
+            # answer becomes a victim itself.
+            while self._growth.is_waiting(state):
+                self._pending_releases.expire(self._assignments.keys(), self._now)
+                if self._pending_releases.tokens() >= self._growth.needed_tokens():
+                    break
                 self._preempt_for_kv_cache(self._shares.growth_victim(state))
 
-        if self._growth_refused and not self._has_growth_timer:
-            self._has_growth_timer = True
-            self._effects.append(SetGrowthTimer(_GROWTH_RETRY_MS))
+        timer = self._growth.start_timer()
+        if timer is not None:
+            self._effects.append(timer)
 
     def _preempt_for_starved(self, state: AssignmentState, pages: Pages) -> None:
         """Before `state` grows, preempt answers until the starved requests that its growth would delay can fit.
@@ -891,29 +855,22 @@ class WorkerMachine:
         """
         if self.draining:
             return
-        while self._starvation and state.phase is Phase.DECODING:
-            has_free_place = len(self._shares) + len(self._claims) < self.config.max_requests
-            available_tokens = self._available_tokens(pages) + self._freeing_tokens() if has_free_place else 0
-            victim = self._shares.starvation_victim(state, self._starvation.unmet(available_tokens, self._now))
+        while len(self._starvation) > 0 and state.phase is Phase.DECODING:
+            available_tokens: float = 0  # Without a free place, a starved request cannot use any KV cache.
+            if len(self._shares) + len(self._claims) < self.config.max_requests:
+                self._pending_releases.expire(self._assignments.keys(), self._now)
+                available_tokens = self._available_tokens(pages) + self._pending_releases.tokens()
+            still_starved = self._starvation.unmet(available_tokens, self._now)
+            victim = self._shares.starvation_victim(state, still_starved)
             if victim is None:
                 return
             self._preempt_for_kv_cache(victim)
 
     def _preempt_for_kv_cache(self, victim: AssignmentState) -> None:
         """Preempt an assignment, and count its KV cache as being freed, so that no more are preempted than needed."""
-        freed_tokens = self._shares.discard(victim)
-        self._freeing[victim.offer.assignment] = freed_tokens
-        self._freed_at_ms = self._now + _RELEASE_DELAY_MS
+        freed_tokens = self._shares.stop_counting(victim)
+        self._pending_releases.add(victim.offer.assignment, freed_tokens, self._now)
         self._preempt(victim)
-
-    def _freeing_tokens(self) -> int:
-        """Return the KV cache that recent preemptions will free, which the engine's counts may not show yet.
-
-        Once all victims are gone and the release delay has passed, this forgets them and returns 0.
-        """
-        if self._now >= self._freed_at_ms and self._assignments.keys().isdisjoint(self._freeing):
-            self._freeing.clear()
-        return sum(self._freeing.values())
 
     # --- Cancellation and draining ---
 
@@ -925,7 +882,7 @@ class WorkerMachine:
         state = self._assignments.get(cancel.assignment)
         if state is None:
             # The cancel may have overtaken its offer, which must then be declined.
-            self._remember_attempt(cancel.assignment, _ANY_TUNNEL)
+            self._attempts.add_cancel(cancel.assignment)
             self.fence.count(WorkerFence.UNKNOWN_ASSIGNMENT, event)
         else:
             self._cancel(state, Trigger.CANCEL, event)
@@ -982,8 +939,7 @@ class WorkerMachine:
         elif state.phase is Phase.RESERVING:
             self._transition(state, trigger, Phase.VOIDED)
         else:
-            has_pages = state.phase is Phase.WAITING
-            self._remove(state, trigger, release=has_pages)
+            self._remove(state, trigger, has_pages=state.phase is Phase.WAITING)
 
     # --- Results and transitions ---
 
@@ -1007,6 +963,11 @@ class WorkerMachine:
         )
         self._effects.append(EmitResult(state.tunnel, result))
 
+    def _add(self, state: AssignmentState, first_phase: Phase) -> None:
+        """Begin to track a new assignment. Only `_transition` changes its phase after this."""
+        state.phase = first_phase
+        self._assignments[state.offer.assignment] = state
+
     def _transition(self, state: AssignmentState, trigger: Trigger, phase: Phase) -> None:
         """Move an assignment to `phase` if `TABLE` allows that, and update the collections that depend on its phase."""
         if phase not in TABLE[state.phase, trigger]:
@@ -1017,18 +978,18 @@ class WorkerMachine:
             self._claims.remove(state)
             state.victims = ()
         if phase in _CLOSED or phase is Phase.GONE:
-            self._shares.discard(state)
-            self._growth_refused.pop(state, None)
+            self._shares.stop_counting(state)
+            self._growth.stop_waiting(state)
         if phase is not state.phase:
             self._lanes_may_change = True
         state.phase = phase
 
-    def _remove(self, state: AssignmentState, trigger: Trigger, *, release: bool) -> None:
-        """Forget an assignment. `release` says whether it has a reservation, which the engine must then release."""
+    def _remove(self, state: AssignmentState, trigger: Trigger, *, has_pages: bool) -> None:
+        """Forget an assignment, and tell the engine to release its reservation if it has one."""
         self._transition(state, trigger, Phase.GONE)
         del self._assignments[state.offer.assignment]
-        self._shares.release(state)
-        if release:
+        self._shares.forget_suspect(state)
+        if has_pages:
             self._effects.append(Release(state.offer.assignment))
 
 
@@ -1044,6 +1005,7 @@ def _is_accepted_while_draining(offer: Offer) -> bool:
 def _is_full_prefetch(offer: Offer) -> bool:
     """Return whether an offer is a prefetch of a whole context.
 
-    A prefetch that names this worker as preferred only adds a stream's latest tokens to an earlier prefetch.
+    The other kind follows an earlier prefetch on the same worker, and adds only the stream's latest tokens. The router
+    marks it by naming that worker as `preferred_worker`.
     """
     return offer.request.prefetch and offer.request.preferred_worker != offer.candidate.worker

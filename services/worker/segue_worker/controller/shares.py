@@ -30,7 +30,7 @@ Assignments are also preempted in three cases that are not claims:
 - An answer has generated its quantum (`quantum_tokens`), and another request waits for a lane (`reassign_lane`).
 - An answer has generated its quantum, and a starved request needs its KV cache (`starvation_victim`).
 
-Three kinds of request are special:
+Four kinds of request are special:
 
 - Background work gives up every resource to its own tenant's other requests. KV cache and places are claimed from other
   tenants only after that.
@@ -38,6 +38,8 @@ Three kinds of request are special:
   it then could deadlock several such answers.
 - A prefetch, which loads a stream's KV cache ahead of a handover, waits for a free lane and claims nothing. It is
   preempted in place of an answer wherever that frees enough.
+- A suspect, whose prompt may have crashed a worker, gets no lane while another suspect is in the engine without a
+  token. If two were there at a crash, the innocent one would be quarantined too.
 
 The choices depend on these attributes of an `AssignmentState`, its `offer` and the offer's `request`:
 
@@ -46,7 +48,8 @@ The choices depend on these attributes of an `AssignmentState`, its `offer` and 
     preemptible           false only for a non-preemptible answer that has a token
     reserved_tokens       the output that its reservation covers, which can grow up to `max_tokens`
     first_index           the number of output tokens that earlier attempts generated
-    chunk_keys            a hash for each `ACCOUNTING_TOKENS` (256) of input, which covers all earlier input too
+    chunk_keys            a hash for each `ACCOUNTING_TOKENS` (256) of input, which covers all earlier input too;
+                          a chunk has this length in this module, whatever the length of the model's stored chunks
     offer.starved_ms      above 0 for a starved request
     request.resumed       the input ends with the output of earlier attempts
     request.interrupted   the stream was preempted, or lost its worker or router
@@ -71,7 +74,7 @@ MIN_RUN_TOKENS = 32
 """Tokens that a tenant's only assignment generates before another tenant may claim its resources."""
 PREFILL_STEPS_AHEAD = 4
 """Engine steps of prefill that one tenant may have queued in the engine. This is enough to keep the engine busy."""
-_OUTPUT_PER_HEADROOM_TOKEN = 16
+_OUTPUT_PER_HEADROOM_TOKEN = 16  # A long answer has one token of headroom for this many tokens of output.
 _IN_ENGINE = (Phase.QUEUED, Phase.PREFILLING, Phase.DECODING, Phase.FENCED)
 
 
@@ -111,6 +114,14 @@ class _PreemptionOrder(NamedTuple):
     arrival: int
 
 
+class _WaitOrder(NamedTuple):
+    """The sort key of the assignments that could take over a lane after a quantum. The smallest gets it."""
+
+    priority: int
+    accepted_at_ms: float
+    arrival: int
+
+
 def _queue_order(state: AssignmentState) -> _QueueOrder:
     request = state.offer.request
     return _QueueOrder(
@@ -119,6 +130,12 @@ def _queue_order(state: AssignmentState) -> _QueueOrder:
         is_prefetch=request.prefetch,
         priority=request.priority,
         arrival=state.arrival,
+    )
+
+
+def _wait_order(state: AssignmentState) -> _WaitOrder:
+    return _WaitOrder(
+        priority=state.offer.request.priority, accepted_at_ms=state.accepted_at_ms or 0.0, arrival=state.arrival
     )
 
 
@@ -234,13 +251,16 @@ class _Tenant:
 
     def _prefill_tokens(self, state: AssignmentState) -> int:
         """Estimate the tokens to compute. The engine computes a prefix that submitted requests share only once."""
-        # The shared chunks come first, so a binary search finds the first chunk that is not shared.
+        # The shared chunks come first, so `key` gives False, ..., False, True, ..., True. This finds the first True.
         shared_chunks = bisect_left(state.chunk_keys, True, key=lambda key: key not in self.submitted_chunks)
         return len(state.offer.request.tokens) - max(state.cached_tokens, shared_chunks * ACCOUNTING_TOKENS)
 
 
 class TenantShares:
     """The accepted assignments of one worker, by tenant. This class reads their phases, but never changes them.
+
+    An assignment is counted from `add`, when its offer is accepted, until `stop_counting`, when it ends or is
+    cancelled. The engine may run a cancelled one a little longer, so a suspect is remembered until `forget_suspect`.
 
     Attributes:
         headroom_tokens: The KV cache to keep from offers, so that the accepted answers can grow until some of them end.
@@ -275,7 +295,7 @@ class TenantShares:
             self._suspects.add(state)
         self.headroom_tokens += self._headroom(state)
 
-    def discard(self, state: AssignmentState) -> int:
+    def stop_counting(self, state: AssignmentState) -> int:
         """Stop counting an assignment, if it is counted, and return the tokens of KV cache that this frees."""
         name = state.offer.request.tenant
         tenant = self._tenants.get(name)
@@ -288,15 +308,11 @@ class TenantShares:
             del self._tenants[name]
         return freed_tokens
 
-    def release(self, state: AssignmentState) -> None:
-        """Forget an assignment that has left the engine.
-
-        This comes after `discard`, and matters only for a suspect: while the engine may still be running a cancelled
-        suspect, the other suspects must wait.
-        """
+    def forget_suspect(self, state: AssignmentState) -> None:
+        """Forget an assignment that has left the engine, if it is a suspect."""
         self._suspects.discard(state)
 
-    def resize(self, state: AssignmentState, reserved_tokens: int) -> None:
+    def set_reserved_tokens(self, state: AssignmentState, reserved_tokens: int) -> None:
         """Set the `reserved_tokens` of a counted assignment, and update the totals that depend on it."""
         self._tenants[state.offer.request.tenant].unshared_tokens += reserved_tokens - state.reserved_tokens
         self.headroom_tokens -= self._headroom(state)
@@ -345,9 +361,9 @@ class TenantShares:
         waiting_tenants = [name for name, tenant in self._tenants.items() if tenant.unsubmitted]
         has_free_lane = sum(lanes.values()) < self._config.lanes
 
-        if not has_free_lane and 2 * max(lanes.values()) <= self._config.lanes:
-            # A shortcut, which spares a search for victims for each of hundreds of tenants. No tenant has a majority,
-            # so only rule 1 (lower usage) can apply, and only against a tenant that has more than one lane.
+        if not has_free_lane and not _is_majority(max(lanes.values()), self._config.lanes):
+            # Without a majority, only rule 1 (lower usage) can apply, and only against a tenant that has more than one
+            # lane. Leaving out the tenants that cannot meet it avoids hundreds of searches for victims.
             highest_usage = max((usage[name] for name in lanes if lanes[name] > 1), default=0.0)
             waiting_tenants = [
                 name for name in waiting_tenants if (lanes[name] + 1) / self._tenants[name].weight < highest_usage
@@ -360,7 +376,7 @@ class TenantShares:
                 continue
             victims = [] if has_free_lane else self.victims(state, Resource.LANES, shortfall=1)
             if has_free_lane or victims:
-                self._serve(tenant, state)
+                self._submit_in_round_robin(tenant, state)
                 return LaneGrant(state, victims)
 
         return None if has_free_lane else self._take_background_lane()
@@ -382,12 +398,13 @@ class TenantShares:
         for tenant in sorted(without_lane, key=lambda tenant: tenant.last_served):
             state = self._next_to_run(tenant)
             if state:
-                self._serve(tenant, state)
+                self._submit_in_round_robin(tenant, state)
                 return LaneGrant(state, victims=[running])
 
-        # A request of the same tenant must be more urgent, or be as urgent and have waited too long.
+        # A request of the same tenant must be more urgent (have a lower `priority`), or be as urgent and have waited
+        # too long.
         own_tenant = self._tenants[running.offer.request.tenant]
-        state = min(self._waiting(own_tenant), key=_by_priority_then_wait, default=None)
+        state = min(self._waiting(own_tenant), key=_wait_order, default=None)
         if state is None or state.offer.request.priority > running.offer.request.priority:
             return None
         is_more_urgent = state.offer.request.priority < running.offer.request.priority
@@ -409,7 +426,7 @@ class TenantShares:
                 return LaneGrant(state, victims=[max(background, key=_preemption_order)])
         return None
 
-    def _serve(self, tenant: _Tenant, state: AssignmentState) -> None:
+    def _submit_in_round_robin(self, tenant: _Tenant, state: AssignmentState) -> None:
         """Count a lane for the assignment, and move its tenant to the end of the round robin."""
         tenant.last_served = next(self._service_numbers)
         tenant.submit(state)
@@ -423,8 +440,7 @@ class TenantShares:
         if not has_free_lane:
             waiting = [state for state in waiting if not state.offer.request.prefetch]
 
-        # Only one suspect at a time may be in the engine without a token. If two were there at a crash, the innocent
-        # one would be quarantined too.
+        # Only one suspect at a time may be in the engine without a token.
         if any(state.phase in _IN_ENGINE and not state.generated_tokens for state in self._suspects):
             waiting = [state for state in waiting if not state.offer.suspect]
         return waiting
@@ -457,11 +473,11 @@ class TenantShares:
         if len(dominant.assignments) > 1:
             return dominant
 
-        # Without its only assignment, the tenant would hold nothing. If another tenant then had the majority,
-        # rule 2 would give the KV cache back at once. So that other tenant loses an assignment right away.
+        # Suppose that A has one answer of 5,000 tokens, and B has two of 2,000. If A's were preempted, A would hold
+        # nothing and B everything, so A's resume would claim from B under rule 2. B loses an answer right away instead.
         held_by_others = sum(tenant.held(Resource.KV_TOKENS) for tenant in tenants if tenant is not dominant)
         for tenant in tenants:
-            if len(tenant.assignments) > 1 and 2 * tenant.held(Resource.KV_TOKENS) > held_by_others:
+            if len(tenant.assignments) > 1 and _is_majority(tenant.held(Resource.KV_TOKENS), held_by_others):
                 return tenant
         return dominant
 
@@ -522,19 +538,20 @@ class TenantShares:
         # Rule 1 compares other tenants with `usage_after`. Rule 2 applies to `majority_tenant`.
         needed = self.needed_tokens(claimant) if resource is Resource.KV_TOKENS else 1
         usage_after = (held_by_claimant + needed) / _tenant_weight(claimant)
-        majority_tenant = None if held_by_claimant else _majority(held_by_others)
+        majority_tenant = None if held_by_claimant else _majority_tenant(held_by_others)
 
-        # Nothing may be preempted unless the whole claim succeeds, so it is tried on copies.
-        candidates = {
+        # Nothing may be preempted unless the whole claim succeeds, so it is tried on copies of the tenants that could
+        # lose assignments. Each iteration takes one from the tenant with the highest usage, or drops that tenant.
+        trials = {
             name: self._tenants[name].copy()
             for name in held_by_others
             if name == majority_tenant or self._tenants[name].usage(resource) > usage_after
         }
         while shortfall > 0:
-            if not candidates:
+            if not trials:
                 return []
-            name = max(candidates, key=lambda name: candidates[name].usage(resource))
-            tenant = candidates[name]
+            name = max(trials, key=lambda name: trials[name].usage(resource))
+            tenant = trials[name]
             holders = tenant.holders(resource)
             if len(holders) > 1:
                 may_preempt = name == majority_tenant or tenant.usage(resource) > usage_after
@@ -550,7 +567,7 @@ class TenantShares:
                 victims.append(victim)
                 shortfall -= tenant.remove(victim, resource)
             else:
-                del candidates[name]
+                del trials[name]
         return victims
 
     def _background_victims(
@@ -591,14 +608,14 @@ class TenantShares:
         return []
 
 
-def _majority(held_by_tenant: dict[str, int]) -> str | None:
+def _majority_tenant(held_by_tenant: dict[str, int]) -> str | None:
     """Return the name of the tenant that holds more than half of the total, if there is one."""
     total = sum(held_by_tenant.values())
-    return next((name for name, held in held_by_tenant.items() if 2 * held > total), None)
+    return next((name for name, held in held_by_tenant.items() if _is_majority(held, total)), None)
 
 
-def _by_priority_then_wait(state: AssignmentState) -> tuple[float, ...]:
-    return state.offer.request.priority, state.accepted_at_ms or 0.0, state.arrival
+def _is_majority(part: int, total: int) -> bool:
+    return 2 * part > total
 
 
 def _is_background(state: AssignmentState) -> bool:

@@ -45,7 +45,7 @@ class AssignmentState:
         max_tokens: The most output tokens that fit `max_new_tokens`, the context and the whole KV cache.
         reserved_tokens: The output tokens that the reservation covers, including a growth that may yet be refused.
         reserved_before_growth: The value of `reserved_tokens` to return to if the engine refuses the last growth.
-        growth_check_at: The value of `generated_tokens` at which the machine next decides about growth.
+        growth_check_at: The value of `generated_tokens` at which the next `growth.GrowthCheck` is due.
         victims: While CLAIMING, the offers of the preempted assignments whose release it waits for.
         cached_tokens: The prefix length on the device when the run starts, including restored tokens.
         restored_by_tier: The restored tokens, by the tier that they came from.

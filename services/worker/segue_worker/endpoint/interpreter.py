@@ -17,9 +17,12 @@ A typical request takes these steps:
     ReservationMade     Reply, StartRestore (if there are stored chunks to load)
     RestoreDone         StartRun (when a lane is free)
     PrefillDone         (none)
-    TokensSampled       EmitDelta. Most later tokens bypass the inbox; see `_on_job_event`.
+    TokensSampled       EmitDelta for the first tokens, and EmitRun for later ones
     Finished            EmitResult
     Quiesced            Release
+
+Most tokens after the first need no decision. They bypass the inbox: the machine only counts them, and they go straight
+to the sink.
 
 Memory safety rests on one rule. The machine releases a reservation only after `Quiesced`, which says that nothing uses
 its pages any more. That event is sent exactly once for each job that the engine got, and for each stopped restore.
@@ -155,7 +158,7 @@ class Interpreter:
         watchdog: EngineWatchdog,
     ) -> None:
         self.machine = machine
-        self.results = {status.name.lower(): 0 for status in ResultStatus if status}  # 0 is UNSPECIFIED.
+        self.results = {status.name.lower(): 0 for status in ResultStatus if status is not ResultStatus.UNSPECIFIED}
         self.on_admitted: Callable[[GenerationRequest], None] = lambda request: None
         self.on_engine_failed: Callable[[], None] = lambda: None
         self._engine = engine
@@ -171,9 +174,8 @@ class Interpreter:
         # While a duplicate offer is handled: the sink for its decline, which must not reach the original's caller.
         self._duplicate_sink: ResponseSink | None = None
 
-        # While an engine step's events are handled: the results to send at the end. At other times it is None, and
-        # results are sent at once.
-        self._step_results: list[_UnsentResult] | None = None
+        self._is_in_step = False  # Whether the events of an engine step are being handled.
+        self._step_results: list[_UnsentResult] = []  # The results to send at the end of that step.
         # The page counts for that step, or None until they are needed. Reading them can visit every job, so they are
         # read again only after a release.
         self._step_pages: Pages | None = None
@@ -190,7 +192,7 @@ class Interpreter:
             for effect in self.machine.handle(event, time.monotonic() * 1e3):
                 self._apply(effect)
             if isinstance(event, TunnelLost):
-                self._close_orphaned_sinks()
+                self._close_sinks_of_lost_tunnel()
         except Exception as error:
             # The remaining effects are lost, so the machine and the engine may disagree from here on. Tunnel
             # callbacks and gRPC handlers would only log the error.
@@ -241,7 +243,7 @@ class Interpreter:
 
     def set_epoch(self, epoch: int) -> None:
         """Start accepting offers addressed to the epoch that the catalog gave this process."""
-        self._inbox.feed(Restarted(epoch))
+        self._inbox.feed(Restarted(epoch))  # The machine begins every epoch with this event, including the first.
 
     def offer(self, offer: Offer, tunnel_id: int, sink: ResponseSink) -> None:
         """Accept or decline an offer. The reply goes to `sink` at once, unless it must wait for preemptions."""
@@ -309,7 +311,7 @@ class Interpreter:
         the router must know by then that the prefix is cached here.
         """
         self._watchdog.observe(events)
-        self._step_results = []
+        self._is_in_step = True
         self._step_pages = None
         try:
             for event in events:
@@ -318,17 +320,18 @@ class Interpreter:
                 else:
                     self._on_job_event(event)
         finally:
+            self._is_in_step = False
             results = self._step_results
-            self._step_results = None
+            self._step_results = []
             if results:
                 self._send_after_heartbeat(results)
 
     def _on_job_event(self, event: JobEvent) -> None:
-        """Translate an engine's event about one job into the machine's event."""
+        """Translate an engine's event about one job into the machine's event. `PrefillProgress` has none."""
         assignment = event.assignment
         if isinstance(event, TokensGenerated):
             # The hot path. Tokens that need no decision go straight to the caller.
-            run = self.machine.next_run(assignment, event.tokens, event.logprobs)
+            run = self.machine.try_count_tokens(assignment, event.tokens, event.logprobs)
             if run:
                 self._sinks[assignment].send(run)
                 return
@@ -345,7 +348,8 @@ class Interpreter:
                 self._inbox.feed(LaneGranted(assignment))
             case PrefillFinished():
                 admitted.trace.start_decode(event.computed_tokens)
-                # Advertise the prompt now: a client that stops the answer early does not wait for the result.
+                # Report the cached prompt in an early heartbeat. A client that stops the answer may send its next turn
+                # without waiting for the result.
                 self._heartbeats.send_soon(admitted.tunnel_id)
                 self._inbox.feed(PrefillDone(assignment, event.computed_tokens, event.first_token_ms, event.queued_ms))
             case RangeCompleted():
@@ -427,7 +431,7 @@ class Interpreter:
             # On this result, the router plans the stream that the prefetch was for. That plan must see the freed pages
             # and the loaded prefix, so the result waits for the release.
             self._cancelled_prefetches[result.assignment] = _UnsentResult(sink, result)
-        elif self._step_results is not None:
+        elif self._is_in_step:
             self._step_results.append(_UnsentResult(sink, result))
         else:
             _send_last(sink, result)
@@ -450,14 +454,15 @@ class Interpreter:
         for token_range in self._engine.release(assignment):
             self._checkpointer.enqueue(token_range)
 
-        self._heartbeats.announce_capacity(admitted.tunnel_id)
+        self._heartbeats.announce_capacity(admitted.tunnel_id)  # This only schedules early heartbeats.
         if assignment in self._cancelled_prefetches:
             self._send_after_heartbeat([self._cancelled_prefetches.pop(assignment)])
 
-    def _close_orphaned_sinks(self) -> None:
+    def _close_sinks_of_lost_tunnel(self) -> None:
         """Close the sinks of a lost tunnel's assignments, which end without a result."""
-        orphaned = [key for key in self._sinks if self.machine.phase(key) in (Phase.FENCED, Phase.GONE)]
-        for assignment in orphaned:
+        # Any other cancellation sends a result, which removes the sink. So only the lost tunnel's sinks match.
+        lost = [key for key in self._sinks if self.machine.phase(key) in (Phase.FENCED, Phase.GONE)]
+        for assignment in lost:
             self._sinks.pop(assignment).close()
 
     def _page_counts(self) -> Pages:

@@ -6,9 +6,10 @@ The first registration gives the process an epoch, a number larger than that of 
 worker id. If the lease expires, for example during a catalog outage, the worker keeps serving and registers again with
 the same epoch. If the catalog knows a larger epoch, another process has taken over the id and this one must exit.
 
-Before it registers, the worker publishes its model's bundle, from which ingresses take the tokenizer and chat template.
-If the object store is down, the worker registers anyway and publishes later. Of all workers with the same bundle, the
-first in the endpoint map keeps checking that the bucket has the bundle, and publishes it again if it is missing.
+Before it registers, the worker publishes its model's bundle: it sends it to the catalog, which stores it in the bucket.
+Ingresses take the tokenizer and chat template from there. If the object store is down, the worker registers anyway and
+publishes later. Of all workers with the same bundle, the first in the endpoint map keeps checking that the bucket has
+the bundle, and publishes it again if it is missing.
 
 Lease renewals and endpoint maps also carry a cleanup version, which changes with the catalog's purges and retention
 limits. This module only passes it on, to the code that erases the worker's caches.
@@ -21,7 +22,6 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import cast
 
 import grpc
@@ -39,6 +39,7 @@ from segue_worker.kv_transfer.catalog.client import CatalogError
 
 log = get_logger(__name__)
 
+_NEW_EPOCH = 0  # In a registration, this asks the catalog to assign an epoch.
 _CALL_TIMEOUT_S = 3.0
 _UPLOAD_TIMEOUT_S = 60.0
 _BUNDLE_CHECK_INTERVAL_S = 20.0
@@ -146,12 +147,13 @@ class Registration:
         async def attempt() -> _Lease:
             try:
                 await self._try_publish_bundle()
-                return await self._request_lease(epoch=0)
+                return await self._request_lease(_NEW_EPOCH)
             except grpc.aio.AioRpcError as error:
                 if error.code() in _RETRYABLE:
-                    raise CatalogError(_status(error)) from error
+                    raise CatalogError(_describe_error(error)) from error
+                reason = _describe_error(error)
                 raise RegistrationRefusedError(
-                    f"the catalog at {self._catalog_address} rejected worker {self.worker_id!r} ({_status(error)})",
+                    f"the catalog at {self._catalog_address} rejected worker {self.worker_id!r} ({reason})",
                     remedy="correct the setting or version that the message names",
                 ) from error
 
@@ -186,7 +188,7 @@ class Registration:
                 log.warning(
                     "catalog unavailable; retrying",
                     target=self._catalog_address,
-                    error=str(error) if isinstance(error, CatalogError) else _status(error),
+                    error=str(error) if isinstance(error, CatalogError) else _describe_error(error),
                     registered=self.registered,
                 )
                 failures += 1
@@ -202,7 +204,10 @@ class Registration:
         self.on_cleanup_version(endpoint_map.cleanup_version)
 
     async def keep_bundle(self) -> None:
-        """Publish the bundle again whenever it is missing, until cancelled. A slow upload must not delay `run`."""
+        """Publish the bundle again whenever it is missing, until cancelled.
+
+        This is separate from `run`, so that a slow upload does not delay the lease renewals.
+        """
         while True:
             if self._bundle_failures:
                 await asyncio.sleep(_retry_delay_s(self._bundle_failures, _MAX_RETRY_S))
@@ -213,7 +218,7 @@ class Registration:
             try:
                 await self._try_publish_bundle()
             except grpc.aio.AioRpcError as error:
-                log.warning("the catalog refused the model's bundle", error=_status(error))
+                log.warning("the catalog refused the model's bundle", error=_describe_error(error))
 
     async def deregister(self, timeout_s: float = _CALL_TIMEOUT_S) -> None:
         """Remove the endpoint without waiting for its lease to expire. A failure is only logged."""
@@ -224,32 +229,37 @@ class Registration:
         try:
             await self._stub.Deregister(request, timeout=min(timeout_s, _CALL_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
-            log.warning("deregistration failed; the lease will expire instead", error=_status(error))
+            log.warning("deregistration failed; the lease will expire instead", error=_describe_error(error))
 
     async def _try_publish_bundle(self) -> None:
         """Publish the bundle, and raise only an error that a retry cannot fix.
 
         Any other error adds to `_bundle_failures`, which makes `keep_bundle` retry with backoff.
         """
-        failures = self._bundle_failures
-        self._bundle_failures = 0
+        earlier_failures = self._bundle_failures
+        self._bundle_failures = 0  # Both a success and a permanent error end the retries.
         try:
             await self._publish_bundle()
         except grpc.aio.AioRpcError as error:
             if error.code() not in _RETRYABLE:
                 raise
-            if not failures:
-                log.warning("cannot confirm that the bucket has the model's bundle; retrying", error=_status(error))
-            self._bundle_failures = failures + 1
+            if earlier_failures == 0:  # Log each outage once.
+                log.warning(
+                    "cannot confirm that the bucket has the model's bundle; retrying", error=_describe_error(error)
+                )
+            self._bundle_failures = earlier_failures + 1
 
     async def _publish_bundle(self) -> None:
         if self.bundle is None:
             return
-        message = partial(registration_pb2.PutBundleRequest, digest=self.bundle.digest)
+        digest = self.bundle.digest
         # A call without data only asks whether the bundle is stored.
-        response = await self._stub.PutBundle(iter([message()]), timeout=_CALL_TIMEOUT_S)
+        query = registration_pb2.PutBundleRequest(digest=digest)
+        response = await self._stub.PutBundle(iter([query]), timeout=_CALL_TIMEOUT_S)
         if not response.stored:
-            pieces = (message(data=piece) for piece in pieces_of(self.bundle.data))
+            pieces = (
+                registration_pb2.PutBundleRequest(digest=digest, data=piece) for piece in pieces_of(self.bundle.data)
+            )
             await self._stub.PutBundle(pieces, timeout=_UPLOAD_TIMEOUT_S)
             log.info("published the model's bundle", bundle=self.bundle.digest[:16], bytes=len(self.bundle.data))
 
@@ -270,7 +280,7 @@ class Registration:
         self.on_cleanup_version(response.cleanup_version)
 
     def _lease_call_timeout_s(self) -> float:
-        """Allow a call the lease's whole lifetime. In a busy catalog's queue, a retry would only lose its place."""
+        """Allow a call the lease's whole lifetime, because a retry would join the end of a busy catalog's queue."""
         return _CALL_TIMEOUT_S if self._lease is None else max(_CALL_TIMEOUT_S, self._lease.ttl_s)
 
     async def _reregister(self, epoch: int) -> None:
@@ -288,11 +298,11 @@ class Registration:
         log.info("registered again after losing the lease", epoch=epoch)
 
     async def _request_lease(self, epoch: int) -> _Lease:
-        """Call Register. Epoch 0 asks the catalog for a new epoch."""
+        """Register with this epoch, or with `_NEW_EPOCH`, and return the lease."""
         self._request.epoch = epoch
         requested_at = time.monotonic()
         call = self._stub.Register(self._request, timeout=self._lease_call_timeout_s())
-        response = await checked_response(call, self._catalog_address)
+        response = await checked_response(call, self._catalog_address)  # This checks the catalog's protocol version.
         return _Lease(response.epoch, response.lease_id, response.ttl_ms / 1e3, requested_at)
 
 
@@ -300,5 +310,5 @@ def _retry_delay_s(failures: int, max_s: float) -> float:
     return Backoff(_FIRST_RETRY_S, max_s, jitter=1.0).delay_s(failures, random.random())  # noqa: S311 - jitter
 
 
-def _status(error: grpc.aio.AioRpcError) -> str:
+def _describe_error(error: grpc.aio.AioRpcError) -> str:
     return f"{error.code().name}: {error.details()}"

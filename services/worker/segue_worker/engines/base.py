@@ -30,7 +30,7 @@ deliver its events on the event loop, and a method that is not `async` must neve
         release                 after `JobEnded`, or instead of `submit`
 
     Each token range that the engine announces, also after its assignment has ended (`kv_transfer/checkpoint`)
-        capture                 to copy the range off the device; ON THE CHECKPOINTER'S THREADS, and it may block
+        capture                 to copy the range off the device; runs on the checkpointer's threads, and may block
         backfill                if an earlier chunk of its sequence turns out not to be stored
         settle_checkpoint       last, whether the range was stored or dropped
 
@@ -60,8 +60,9 @@ from being evicted. A range goes through three steps:
 2. The checkpointer calls `capture`, which copies it into objects in the RAM tier.
 3. The checkpointer settles it: `settle_checkpoint` tells the engine whether it was stored or dropped.
 
-Sparse layer groups are stored only at some boundaries. The engine sets `with_window` on the ranges for which it wants
-them stored.
+A layer group with a sliding window or recurrent state helps only a request that continues exactly where it was stored.
+An engine may therefore treat such a group as sparse, and have it stored only at likely boundaries, such as the last one
+of a prompt. It sets `with_window` on the ranges that need it. The other groups are stored for every range.
 
 Sampling
 --------
@@ -75,7 +76,8 @@ An engine honours every field of `Sampling` (see common.proto) or ends the job a
 - A grammar is compiled and evaluated without stalling the event loop or other jobs. The request's stop tokens are
   allowed wherever the grammar may end. Before `min_tokens`, they are allowed only if no other token is.
 - A request for prompt logprobs (`scores_prompt`) reuses no KV cache, but later requests may reuse its KV cache.
-- A prompt's full pages can be shared once it has its first output token. With `n > 1`, the other choices arrive then.
+- Other requests must be able to share a prompt's full pages once it has its first output token. A request with `n > 1`
+  relies on this: each choice is a separate assignment, and the others are sent after the first one has a token.
 """
 
 from __future__ import annotations
@@ -265,10 +267,15 @@ class PrefillProgress:
 class PrefillFinished:
     """The whole prompt is computed. The optional timings help routers calibrate their TTFT predictions.
 
+    They separate this prompt's prefill from the rest of the time since `JobStarted`:
+
+        JobStarted                                        PrefillFinished
+            |   queued_ms   |   prefill   |   first_token_ms   |
+
     Attributes:
         computed_tokens: Prompt tokens that this job computed rather than reused.
-        first_token_ms: Part of the time since `JobStarted` that went to sampling the first token.
-        queued_ms: Part of that time that went to earlier prompts in the same batch.
+        first_token_ms: The time that went to sampling the first token.
+        queued_ms: The time that went to earlier prompts in the same batch.
     """
 
     assignment: AssignmentId
@@ -362,7 +369,7 @@ class KVConnector(Protocol):
     """The part of an engine that `kv_transfer` uses to copy KV cache to and from the device."""
 
     async def allocate_host_memory(self, size: int) -> memoryview:
-        """Return `size` writable, page-aligned bytes that the device can copy from and to without staging.
+        """Return `size` writable, page-aligned bytes that the device can copy from and to directly.
 
         Storage calls this once, before `Engine.start`, and keeps the RAM tier there. Every object that it passes to
         `load` or `capture` begins at a multiple of 4,096 bytes in this memory, which stays valid after `aclose`.
@@ -380,16 +387,19 @@ class KVConnector(Protocol):
     def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
         """List what must be loaded so that prefill can start at the end of the last chunk.
 
-        The restore manager calls this between `reserve` and `submit`, with `Reservation.chunks_to_restore`. If a
-        chunk is unavailable it calls again with fewer chunks, because a sliding window then needs earlier
-        tokens. The new plan replaces the old one and omits what is already loaded.
+        The restore calls this between `reserve` and `submit`, with `Reservation.chunks_to_restore`. If a chunk is
+        unavailable, it calls again with the chunks before that one. The new plan replaces the old one and omits what
+        is already loaded.
+
+        A shorter restore can need other objects. With chunks 1 to 4 and a sliding window as long as one chunk, the
+        window's group is loaded only for chunk 4. If chunk 4 is unavailable, that group is needed for chunk 3.
         """
         ...
 
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
         """Copy one planned chunk into the engine without stalling decode.
 
-        The restorer starts its calls in plan order, and runs several at a time. After a call has raised, the other
+        The restore starts its calls in plan order, and runs several at a time. After a call has raised, the other
         calls may still succeed. `finish_load` follows once all have ended.
 
         Args:
@@ -401,7 +411,7 @@ class KVConnector(Protocol):
         ...
 
     def finish_load(self, assignment: AssignmentId, end: int) -> int:
-        """End a restore that loaded chunks up to position `end`. The restore manager calls this once, last.
+        """End a restore that loaded chunks up to position `end`. The restore calls this once, last.
 
         Returns:
             The usable prefix length: `end` if every layer group is complete there, otherwise the reservation's
@@ -498,11 +508,13 @@ class Engine(KVConnector, Protocol):
 
         Args:
             assignment: Identifies the request in all later calls and events.
-            request: The request. Tokens from `output_start` on are the output of an earlier attempt, and must count
-                as output for sampling. Prefixes may be shared only between requests with the same `tenant_salt`.
+            request: The request. Its `output_start` is the length of the prompt. Any later tokens are the output of
+                an earlier attempt, and must count as output for sampling. Prefixes may be shared only between
+                requests with the same `tenant_salt`.
             output_tokens: The new tokens to reserve, or None for all of `max_new_tokens`. A job that has generated them
                 waits in its lane, without delaying other jobs, until `grow` or `cancel`.
             min_cached_tokens: Prefix length that the router expects to be cached, or being computed, on the device.
+                The reason for a refusal is PREFIX_GONE if the engine no longer has it.
             chain: Stored chunks that could extend that prefix. They are ignored unless they match the prompt.
             shared_tokens: Length of the prefix that this prompt shares with earlier requests on any worker, even if
                 its KV cache cannot be reused. A model with sparse layer groups stores them at that boundary, so that
@@ -583,9 +595,13 @@ class Engine(KVConnector, Protocol):
         ...
 
     def residency_since(self, version: int | None) -> ResidencyUpdate:
-        """Return prefix cache changes after `version`, or all cached prefixes if `version` is None or too old."""
+        """Return the prefixes that have been added to or removed from the device, for a heartbeat.
+
+        Args:
+            version: The `version` of the previous result. If it is None or too old, the result lists all prefixes.
+        """
         ...
 
     def inflight_prefixes(self) -> Sequence[Resident]:
-        """Return the prefixes that admitted requests have yet to compute, with their expected arrival times."""
+        """Return the prefixes that admitted requests have yet to compute, each with the time until it is ready."""
         ...

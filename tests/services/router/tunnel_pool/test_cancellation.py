@@ -138,7 +138,7 @@ async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.Mon
         done = asyncio.Event()
         position = 0
         published_ids: list[int] = []
-        pool._hooks = replace(pool._hooks, on_writer_up=lambda writer: published_ids.append(writer.writer))
+        pool._hooks = replace(pool._hooks, on_writer_up=lambda writer: published_ids.append(writer.id))
 
         async def run_writer(dial: Dial) -> None:
             nonlocal position
@@ -164,7 +164,7 @@ async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.Mon
                         core.replacements.check()
                         assert victim.active
                         assert dial.writer not in core.inventory
-                        assert dial.writer not in {writer.writer for writer in published(pool)}
+                        assert dial.writer not in {writer.id for writer in published(pool)}
                 except AssertionError as error:
                     failures.append(error)
                 if replaced or failures:
@@ -214,7 +214,7 @@ async def test_cancelled_bind_leaks_nothing(waits: bool) -> None:
             task.result().close()
             break
         assert bound == (0 if waits else 1)
-        assert harness.pool.status().held == 0, "a cancelled bind is still held"
+        assert harness.pool.status().waiting_binds == 0, "a cancelled bind is still held"
         await harness.assert_no_leaks()
     assert points
 

@@ -79,6 +79,7 @@ async def _inject_faults(harness: Harness, ends: Counter[str], route_count: int)
         # Requests for a worker that was left out wait until the next step lists it again.
         await until(
             lambda step=step, kind=kind: (
-                ends.total() >= (step + 1) * route_count // 20 or (kind == "unlist" and harness.pool.status().held > 0)
+                ends.total() >= (step + 1) * route_count // 20
+                or (kind == "unlist" and harness.pool.status().waiting_binds > 0)
             )
         )

@@ -74,10 +74,10 @@ async def test_held_bind_succeeds_when_a_worker_connects() -> None:
     async with running_pool(worker_count=1, observed=False) as harness:
         assert harness.pool.readiness.state is ReadinessState.NO_MAP
         waiting = asyncio.create_task(echo(harness, WorkerTarget("w0")))
-        await until(lambda: harness.pool.status().held == 1)
+        await until(lambda: harness.pool.status().waiting_binds == 1)
         harness.observe_all()
         route = await waiting
-        assert harness.pool.status().held == 0
+        assert harness.pool.status().waiting_binds == 0
         route.close()
         await harness.assert_no_leaks()
 
@@ -89,12 +89,12 @@ async def test_routes_reach_only_the_requested_epoch() -> None:
             harness.pool.identify(writer.tunnel, 1)
         (await echo(harness, WorkerTarget("w0", epoch=1))).close()
         assert not harness.pool.can_bind(WorkerTarget("w0", epoch=2))
-        old = {writer.writer for writer in published(harness.pool)}
+        old = {writer.id for writer in published(harness.pool)}
         harness.workers[0].epoch = 2  # The map lists a new process, while the tunnels lead to the old one.
         harness.observe_all()
-        await until(lambda: not old & {writer.writer for writer in published(harness.pool)})
+        await until(lambda: not old & {writer.id for writer in published(harness.pool)})
         await harness.wait_connected()
-        assert all(loss.superseded and not loss.orderly for writer, loss in harness.events.lost if writer.writer in old)
+        assert all(loss.superseded and not loss.orderly for writer, loss in harness.events.lost if writer.id in old)
         (await echo(harness, WorkerTarget("w0", epoch=2))).close()
         await harness.assert_no_leaks()
 
@@ -102,7 +102,7 @@ async def test_routes_reach_only_the_requested_epoch() -> None:
 async def test_held_bind_fails_at_shutdown() -> None:
     async with running_pool(worker_count=1, observed=False) as harness:
         waiting = asyncio.create_task(harness.pool.bind(WorkerTarget("w0"), b"x"))
-        await until(lambda: harness.pool.status().held == 1)
+        await until(lambda: harness.pool.status().waiting_binds == 1)
         assert await harness.pool.shutdown(1.0)
         with pytest.raises(PoolClosingError):
             await waiting
@@ -111,10 +111,10 @@ async def test_held_bind_fails_at_shutdown() -> None:
 async def test_cancelled_bind_leaks_nothing() -> None:
     async with running_pool(worker_count=1, observed=False) as harness:
         waiting = asyncio.create_task(harness.pool.bind(WorkerTarget("w0"), b"x"))
-        await until(lambda: harness.pool.status().held == 1)
+        await until(lambda: harness.pool.status().waiting_binds == 1)
         waiting.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
-        assert harness.pool.status().held == 0
+        assert harness.pool.status().waiting_binds == 0
         harness.observe_all()
         await harness.wait_connected()
         async with harness.registry.binding_lock:
@@ -128,7 +128,7 @@ async def test_cancelled_bind_leaks_nothing() -> None:
 async def test_swap_lets_open_routes_finish() -> None:
     async with running_pool(worker_count=2) as harness:
         await harness.wait_connected()
-        old = {writer.writer for writer in published(harness.pool)}
+        old = {writer.id for writer in published(harness.pool)}
         route = await echo(harness, WorkerTarget("w0"))
         harness.pool.swap()
         await until(lambda: harness.pool.status().pool.generation == 2)
@@ -137,7 +137,7 @@ async def test_swap_lets_open_routes_finish() -> None:
         route.try_send(b"on the old tunnel")
         assert await asyncio.wait_for(route.receive(), TIMEOUT_S) == b"on the old tunnel"
         route.try_send(b"bye")
-        await until(lambda: not old & {writer.writer for writer in published(harness.pool)})
+        await until(lambda: not old & {writer.id for writer in published(harness.pool)})
         assert harness.events.closes[route.conn_id][0].reason is CloseReason.DONE
         await harness.assert_no_leaks()
 

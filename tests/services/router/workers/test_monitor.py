@@ -47,7 +47,7 @@ async def test_a_stream_leaves_a_worker_that_has_missed_a_heartbeat() -> None:
         record.last_heartbeat_ms = silent_since_ms
         record.last_frame_ms = silent_since_ms
         for entry in monitor._tunnels.values():
-            entry.frames = entry.tunnel.frames_received
+            entry.frames_at_last_check = entry.tunnel.frames_received
         monitor._report_leaving_workers()
 
         prefetch = await new.next()

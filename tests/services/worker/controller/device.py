@@ -91,7 +91,7 @@ class Device:
         if self.machine.phase(assignment) is Phase.QUEUED:
             self.feed(events.PrefillDone(assignment, computed_tokens=1))
         self.generated[assignment] += tokens
-        if not self.machine.next_run(assignment, (0,) * tokens):
+        if not self.machine.try_count_tokens(assignment, (0,) * tokens):
             self.feed(events.TokensSampled(assignment, (0,) * tokens, pages=self._pages()))
 
     def run(self, steps: int = 1) -> int:

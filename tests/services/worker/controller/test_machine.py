@@ -162,7 +162,7 @@ def test_restore_prefill_and_decode_report_usage_and_timings() -> None:
         restored_by_tier=restored,
     )
     first = delta.delta.timings
-    assert driver.machine.next_run(ASSIGNMENT, (13,)) == TokenRun(index=2, tokens=(13,))
+    assert driver.machine.try_count_tokens(ASSIGNMENT, (13,)) == TokenRun(index=2, tokens=(13,))
     assert driver.feed(events.TokensSampled(ASSIGNMENT, (14,))) == [
         effects.EmitRun(tunnel=1, assignment=ASSIGNMENT, run=TokenRun(index=3, tokens=(14,)))
     ]
@@ -239,7 +239,7 @@ def test_resumed_attempt_continues_the_token_index() -> None:
     delta = driver.feed(events.TokensSampled(second, (82,)))[0]
     assert isinstance(delta, effects.EmitDelta)
     assert delta.delta.index == 2 and delta.delta.usage == Usage(prompt_tokens=3, computed_tokens=5, generated_tokens=1)
-    assert driver.machine.next_run(second, (83, 84)) == TokenRun(index=3, tokens=(83, 84))
+    assert driver.machine.try_count_tokens(second, (83, 84)) == TokenRun(index=3, tokens=(83, 84))
 
 
 STAGES = ["reserving", "restoring", "queued", "prefilling", "decoding"]
@@ -318,14 +318,14 @@ def test_cancel_stops_output_at_once_and_releases_after_quiescence(stage: str, c
 )
 def test_runs_lie_between_the_delta_and_the_end_and_within_the_budget(end: list[events.WorkerEvent]) -> None:
     driver = driver_in_phase("decoding")
-    assert driver.machine.next_run(ASSIGNMENT, (1,)) is None
+    assert driver.machine.try_count_tokens(ASSIGNMENT, (1,)) is None
     driver.feed(events.TokensSampled(ASSIGNMENT, (1,)))
-    assert driver.machine.next_run(ASSIGNMENT, ()) is None
-    assert driver.machine.next_run(ASSIGNMENT, (2, 3, 4, 5)) is None
-    assert driver.machine.next_run(ASSIGNMENT, (2,)) == TokenRun(index=1, tokens=(2,))
+    assert driver.machine.try_count_tokens(ASSIGNMENT, ()) is None
+    assert driver.machine.try_count_tokens(ASSIGNMENT, (2, 3, 4, 5)) is None
+    assert driver.machine.try_count_tokens(ASSIGNMENT, (2,)) == TokenRun(index=1, tokens=(2,))
     for event in end:
         driver.feed(event)
-    assert driver.machine.next_run(ASSIGNMENT, (3,)) is None
+    assert driver.machine.try_count_tokens(ASSIGNMENT, (3,)) is None
 
 
 def test_offer_overtaken_by_its_cancel_is_declined() -> None:

@@ -196,7 +196,7 @@ class Harness:
     async def assert_no_leaks(self) -> None:
         await self.registry.wait_idle(TIMEOUT_S)
         status = self.pool.status()
-        assert (status.routes, status.bindings, status.permits, status.pool.bound) == (0, 0, 0, 0)
+        assert (status.routes, status.bindings, status.cleanup_permits, status.pool.bound) == (0, 0, 0, 0)
         assert not self.events.crashes
 
 
