@@ -53,10 +53,10 @@ CONSTANTS: dict[str, dict[str, dict[str, float]]] = {
     },
     "worker": {
         "segue_worker.kv_transfer.checkpoint.queue": {"_MAX_REMEMBERED_HASHES": 512},
-        "segue_worker.kv_transfer.checkpoint.checkpointer": {"_MAX_REMEMBERED_HASHES": 512},
+        "segue_worker.kv_transfer.checkpoint.prompts": {"_MAX_REMEMBERED_HASHES": 512},
         "segue_worker.kv_transfer.checkpoint.retries": {"_MAX_REMEMBERED_HASHES": 512, "_MAX_RETRYABLE": 128},
         "segue_worker.kv_transfer.cleanup.eraser": {"_HOUR_S": DAY_S / 24, "_SWEEP_INTERVAL_S": 10},
-        "segue_worker.kv_transfer.cleanup.cleaner": {"_REFRESH_INTERVAL_S": 10},
+        "segue_worker.kv_transfer.cleanup.cleaner": {"_FULL_READ_INTERVAL_S": 10},
     },
     "ingress": {
         "segue.images": {"KEEP_IMAGES_INTERVAL_S": 3},

@@ -10,8 +10,15 @@ The engine allocates one block of host memory, through which all transfers pass.
     write_buffer_bytes    Captured objects that wait for the SSD or S3.
     running transfers     One checkpoint's objects for each capture thread, upload and hedged read.
 
-A hedged read asks a second source for an object while the first is slow. A chunk's sparse layer groups (its "window")
-are saved by a checkpoint of their own, and can be far larger than its other groups, so they are sized separately.
+A hedged read asks a second source for an object while the first is slow. For example, a model with chunks of 32 MiB on
+8 cores gets 16 read threads, 4 capture threads and 8 uploads. Besides the RAM tier, it needs about:
+
+    restore.fetch_bytes   (16 read threads + 4 copies to the device) × 32 MiB = 640 MiB
+    write_buffer_bytes    (4 capture threads + 1) × 32 MiB                    = 160 MiB
+    running transfers     (4 capture threads + 8 uploads + 2 hedges) × 32 MiB = 448 MiB
+
+Some models have sparse layer groups. Their part of a chunk, its "window", is saved by a checkpoint of its own and can
+be far larger than the rest, which is called dense here. The two parts are therefore sized separately.
 """
 
 from __future__ import annotations
@@ -38,15 +45,15 @@ TOKEN_ID_BYTES = 4
 _MIN_BUFFER_BYTES = 128 << 20
 _MIN_THREADS = 2
 _MAX_THREADS = 16
-_MIN_COPY_THREADS = 4
-"""Captures and uploads also wait for the device or the network, so even two cores keep this many of each busy."""
+_MIN_CHECKPOINT_THREADS = 4
+"""Captures and uploads also wait for the device or the network, so even few cores keep this many of each busy."""
 _READS_PER_CORE = 4
 """One read from S3 gets about 0.3 GB/s, which takes a quarter of a core (docs/sizing.md)."""
 _BYTES_PER_THREAD_POOL = 1 << 30
-"""Fewer threads are used for chunks so large that they would hold more than this."""
+"""A pool gets fewer threads if their transfers would together hold more memory than this."""
 _BYTES_PER_UPLOAD = 16 << 20
-_MAX_UPLOADS_PER_THREAD = 5
-"""The most by which the number of concurrent uploads is multiplied for large chunks; see `_default_uploads`."""
+"""Chunks of n times this size get n times as many concurrent uploads, but n is at most `_MAX_UPLOAD_FACTOR`."""
+_MAX_UPLOAD_FACTOR = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +85,8 @@ class RestoreSettings:
         cooldown_s: How long a source is avoided after it failed or stalled.
         max_hedges: Maximum reads beyond one per object, including cancelled remote reads that are still running.
         min_hedge_delay_ms: Minimum time before a slow read is also sent to the next source.
-        slack_ms: The minimum margin by which a restore may exceed its time limits before the worker prefills instead.
+        slack_ms: The minimum margin for noise that is added to a restore's time limits. Once a restore exceeds them,
+            the worker prefills instead.
     """
 
     read_threads: int = 4
@@ -105,7 +113,7 @@ class CheckpointSettings:
         upload_bytes_per_s: Maximum average upload rate, or 0 for no limit.
         upload_only_in_drain: Whether chunks stay in RAM and on the SSD until a drain.
         min_tail_prefill_ms: A tail that is computed faster than this is not uploaded, except during a drain.
-        put_timeout_s: Time limit for one attempt to upload an object. Above 16 MiB it grows with the size.
+        put_timeout_s: Time limit for one attempt to upload an object. Above 16 MiB it grows in proportion.
     """
 
     capture_threads: int = 2
@@ -151,9 +159,10 @@ class StorageSettings:
         # Any capture or hedged read may be of sparse layer groups, which can be far larger, but only some uploads may.
         large_transfers = self.checkpoint.capture_threads + window_uploads + self.restore.max_hedges
         large_bytes = large_transfers * max_checkpoint_bytes(layout)
-        other_upload_bytes = (uploads - window_uploads) * max_chunk_bytes(layout, skip_groups=layout.sparse_groups)
+        other_upload_bytes = (uploads - window_uploads) * _dense_bytes(layout)
 
         buffer_bytes = self.restore.fetch_bytes + self.write_buffer_bytes
+        # Memory is handed out in multiples of 4,096 bytes, to which `aligned` rounds up.
         return aligned(self.ram_bytes + buffer_bytes + large_bytes + other_upload_bytes)
 
 
@@ -174,9 +183,17 @@ def max_chunk_bytes(layout: Layout, skip_groups: Collection[str] = ()) -> int:
 
 def max_checkpoint_bytes(layout: Layout) -> int:
     """Return the most memory that one checkpoint needs: for a chunk's sparse layer groups, or for its others."""
-    chunk_bytes = max_chunk_bytes(layout, skip_groups=layout.sparse_groups)
-    window_bytes = max_chunk_bytes(layout) - chunk_bytes
-    return max(chunk_bytes, window_bytes)
+    return max(_dense_bytes(layout), _window_bytes(layout))
+
+
+def _dense_bytes(layout: Layout) -> int:
+    """Return the host memory for a full chunk without its sparse layer groups."""
+    return max_chunk_bytes(layout, skip_groups=layout.sparse_groups)
+
+
+def _window_bytes(layout: Layout) -> int:
+    """Return the host memory for the sparse layer groups of a full chunk, which is 0 if the model has none."""
+    return max_chunk_bytes(layout) - _dense_bytes(layout)
 
 
 def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = "") -> StorageSettings:
@@ -185,24 +202,25 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
     Call it once the engine has taken its memory, because the RAM tier's default size depends on what is left.
     """
     cores = machine.usable_cores()
-    chunk_bytes = max_chunk_bytes(layout, skip_groups=layout.sparse_groups)
-    window_bytes = max_chunk_bytes(layout) - chunk_bytes  # The sparse layer groups of one chunk.
+    dense_bytes = _dense_bytes(layout)
+    window_bytes = _window_bytes(layout)
     checkpoint_bytes = max_checkpoint_bytes(layout)
 
     restore = RestoreSettings(
-        read_threads=settings.fetch_concurrency or _thread_count(_READS_PER_CORE * cores, chunk_bytes),
+        read_threads=settings.fetch_concurrency or _limit_threads(_READS_PER_CORE * cores, dense_bytes),
         slack_ms=settings.restore_slack_ms,
         min_hedge_delay_ms=settings.min_hedge_delay_ms,
     )
     # Few of a restore's chunks have sparse layer groups, so space for one chunk's is enough.
-    fetch_bytes = (restore.read_threads + restore.concurrent_loads) * chunk_bytes + window_bytes
+    fetch_bytes = (restore.read_threads + restore.concurrent_loads) * dense_bytes + window_bytes
+    restore = replace(restore, fetch_bytes=max(_MIN_BUFFER_BYTES, fetch_bytes))
 
-    copy_threads = max(_MIN_COPY_THREADS, cores // 2)
-    uploads = settings.upload_concurrency or _default_uploads(copy_threads, chunk_bytes)
+    wanted_threads = max(_MIN_CHECKPOINT_THREADS, cores // 2)
+    uploads = settings.upload_concurrency or _default_uploads(wanted_threads, dense_bytes)
     checkpoint = CheckpointSettings(
-        capture_threads=_thread_count(copy_threads, checkpoint_bytes),
+        capture_threads=_limit_threads(wanted_threads, checkpoint_bytes),
         upload_concurrency=uploads,
-        window_uploads=_thread_count(uploads, checkpoint_bytes),
+        window_uploads=_limit_threads(uploads, checkpoint_bytes),
         upload_bytes_per_s=int(settings.upload_bytes_per_s),
         upload_only_in_drain=settings.upload == "drain",
         min_tail_prefill_ms=settings.min_tail_prefill_ms,
@@ -222,8 +240,8 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
         ssd=ssd,
         worker_id=worker_id,
         startup_wait_s=settings.startup_wait_s,
-        write_buffer_bytes=max(_MIN_BUFFER_BYTES, checkpoint.capture_threads * checkpoint_bytes + chunk_bytes),
-        restore=replace(restore, fetch_bytes=max(_MIN_BUFFER_BYTES, fetch_bytes)),
+        write_buffer_bytes=max(_MIN_BUFFER_BYTES, checkpoint.capture_threads * checkpoint_bytes + dense_bytes),
+        restore=restore,
         checkpoint=checkpoint,
     )
     if settings.ram_bytes is not None:
@@ -231,25 +249,25 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
 
     # By default, the RAM tier gets the host memory that transfers leave over, but at least that of one whole chunk.
     spare_bytes = default_host_memory_bytes() - without_ram.host_memory_bytes(layout)
-    return replace(without_ram, ram_bytes=max(spare_bytes, chunk_bytes + window_bytes))
+    return replace(without_ram, ram_bytes=max(spare_bytes, dense_bytes + window_bytes))
 
 
-def _thread_count(wanted: int, bytes_per_thread: int) -> int:
-    """Limit the size of a thread pool by the memory that its transfers hold."""
+def _limit_threads(wanted: int, bytes_per_thread: int) -> int:
+    """Return `wanted`, limited by the memory that the threads' transfers hold and to the range of 2 to 16."""
     return max(_MIN_THREADS, min(wanted, _MAX_THREADS, _BYTES_PER_THREAD_POOL // bytes_per_thread))
 
 
-def _default_uploads(wanted_threads: int, chunk_bytes: int) -> int:
+def _default_uploads(wanted_threads: int, dense_bytes: int) -> int:
     """Return the default number of concurrent uploads.
 
     An upload has only one connection, which is slow, so larger chunks get more uploads: with 4 threads, chunks of
     16 MiB get 4 and chunks of 48 MiB get 12. Chunks above `MAX_PUT_BYTES` get no extra uploads, because each is sent
     in parallel parts anyway.
     """
-    threads = _thread_count(wanted_threads, chunk_bytes)
-    if chunk_bytes > MAX_PUT_BYTES:
+    threads = _limit_threads(wanted_threads, dense_bytes)
+    if dense_bytes > MAX_PUT_BYTES:
         return threads
-    factor = min(max(1, chunk_bytes / _BYTES_PER_UPLOAD), _MAX_UPLOADS_PER_THREAD)
+    factor = min(max(1, dense_bytes / _BYTES_PER_UPLOAD), _MAX_UPLOAD_FACTOR)
     return round(factor * threads)
 
 

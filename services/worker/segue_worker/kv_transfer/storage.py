@@ -28,9 +28,9 @@ from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.restorer import ChunkRestorer
 from segue_worker.kv_transfer.settings import StorageSettings
 from segue_worker.kv_transfer.tiers.errors import TierError
-from segue_worker.kv_transfer.tiers.hedged_read import SharedReads
 from segue_worker.kv_transfer.tiers.local.journal import TierJournal
 from segue_worker.kv_transfer.tiers.peer.server import PeerServer
+from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from segue_worker.kv_transfer.tiers.tier_set import TierSet, open_tiers
 
 log = get_logger(__name__)

@@ -18,23 +18,17 @@ event loop only does bookkeeping. Copying, hashing and writing run on low-priori
 A chunk holds no memory between the steps, so that checkpoints never block admission. Its upload takes it from RAM, or
 else from the device or the SSD. Failed calls to S3 and the catalog are repeated until the chunk times out.
 
-The checkpointer also reports each admitted prompt to the catalog (`note_prompt`), finishes its backlog before the
-worker leaves (`drain`), and drops the chunks of a purged tenant (`drop_owner`).
+A checkpoint is the queue's entry for one chunk, and a range (`CheckpointRange`) is one sequence's request to save that
+chunk. Several sequences may compute the same chunk, and each adds its range to `checkpoint.ranges`, even while a step
+is running. `checkpoint.range` is the first of them. A range with `with_window` set becomes two checkpoints: one for the
+chunk's window, which is its sparse layer groups (`is_window`), and one for its other groups.
 
-Terms from the neighbouring modules:
+A checkpoint is settled when it ends, because its chunk is durable or is dropped. That can happen during any `await`,
+and the queue ignores all later results of a settled checkpoint. `CheckpointRetrier` may enqueue a dropped chunk again,
+for example once it is reused, which means that it appears in the prompt of a later request.
 
-    range       A `CheckpointRange`: one sequence's request to save one chunk. If its `sequence_id` is `NO_SEQUENCE`,
-                it is a retry whose bytes can come only from RAM or the SSD, and not from the device.
-    checkpoint  The queue's entry for one chunk. Several sequences may compute that chunk, and each adds its range to
-                `checkpoint.ranges`, even while a step is running. `checkpoint.range` is the first of them.
-    window      A chunk's sparse layer groups: sliding windows or recurrent state. A range with `with_window` set
-                becomes two checkpoints, one for the window (`is_window`) and one for the other groups.
-    settle      To end a checkpoint, because its chunk is durable or is dropped. `base.Outcome` lists the reasons. This
-                can happen during any `await`, and the queue ignores the later results of a `settled` checkpoint.
-    reused      A chunk that has appeared in the prompt of a later request. The queue gives it priority.
-    backfill    Enqueuing a whole prefix again, because one of its chunks is missing. `retries` decides on that, and on
-                all other cases in which a dropped chunk is enqueued again.
-    borrow      To protect an object in RAM from eviction while it is read.
+The checkpointer also finishes its backlog before the worker leaves (`drain`), and drops the chunks of a purged tenant
+(`drop_owner`). With the setting `upload=drain`, chunks stop after step 1, and are enqueued again when a drain begins.
 """
 
 from __future__ import annotations
@@ -48,11 +42,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from cachetools import LRUCache
-
-from segue.continuation.chain import Chain, root
 from segue.continuation.layout import Group, Layout
-from segue.continuation.tenancy import owner
 from segue.protocol.catalog_facts import Chunk, Receipt
 from segue.protocol.messages import GenerationRequest, PrefillCost, prefill_ms_per_token
 from segue.service.logs import get_logger
@@ -63,16 +53,18 @@ from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError,
 from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.capture import capture, object_metadata
 from segue_worker.kv_transfer.checkpoint.pacer import UploadPacer
-from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Settlement, Stage
-from segue_worker.kv_transfer.checkpoint.retries import NO_SEQUENCE, CheckpointRetrier, PromptChunks
+from segue_worker.kv_transfer.checkpoint.prompts import PromptTracker
+from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Settlement, Stage, parents_first
+from segue_worker.kv_transfer.checkpoint.retries import NO_SEQUENCE, CheckpointRetrier
 from segue_worker.kv_transfer.checkpoint.unpublished import UnpublishedObjects
 from segue_worker.kv_transfer.metrics import CheckpointCounts
 from segue_worker.kv_transfer.retry import RetryDelay
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.threads import background_executor
 from segue_worker.kv_transfer.tiers.errors import TierError
-from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead, SharedReads
+from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead
 from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject
+from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
 log = get_logger(__name__)
@@ -87,7 +79,6 @@ _MAX_PACING_SLEEP_S = 0.5
 """A throttled upload loop wakes at least this often, because a drain may have lifted the bandwidth limit."""
 _PUT_TIMEOUT_BYTES = 16 << 20
 """The timeout of an upload grows in proportion for objects larger than this."""
-_MAX_REMEMBERED_HASHES = 32_768
 _MAX_LOST_UPLOADS = 6
 """How often a chunk is uploaded again because the catalog deleted its objects before they were published."""
 _CACHE_FULL = "CACHE_FULL"
@@ -135,7 +126,6 @@ class ChunkCheckpointer:
         self._tiers = tiers
         self._reads = reads
         self._catalog = catalog
-        self._usage = usage
         self._prefill = prefill
         self._settings = settings
         self._counts = counts
@@ -147,9 +137,7 @@ class ChunkCheckpointer:
         # half is for the requests that are still running then.
         max_deferred = settings.max_pending // 2
         self._retrier = CheckpointRetrier(engine, layout, self._queue, self.enqueue, max_deferred, counts)
-        # For a model with sparse layer groups: the set of the hashes of recent prompts' last full chunks. If a client
-        # sends an answer back rewritten, its next turn matches only up to there, and needs the window of that chunk.
-        self._prompt_ends: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
+        self._prompts = PromptTracker(layout, tiers, usage, self._retrier)
 
         # Captures and uploads.
         self._capture_executor = background_executor(settings.capture_threads, "capture")
@@ -161,7 +149,8 @@ class ChunkCheckpointer:
         self._uploads_failing = False  # Only the first of a series of failures is logged.
 
         # The catalog's health.
-        self._can_publish = asyncio.Event()  # Cleared while publications keep failing, which holds back uploads.
+        # Set when the publish loop starts. It is cleared while publications keep failing, which holds back uploads.
+        self._can_publish = asyncio.Event()
         self._publish_backoff = RetryDelay()
         self._catalog_failure: _CatalogFailure | None = None
 
@@ -207,7 +196,9 @@ class ChunkCheckpointer:
             checkpoint = self._queue.start_upload()
             if checkpoint is None:
                 await self._wait_for_change()
-            elif await self._try_upload(checkpoint):
+                continue
+            tiers_worked = await self._try_upload(checkpoint)
+            if tiers_worked:
                 backoff.reset()
             else:
                 self._queue.requeue([checkpoint])
@@ -254,7 +245,7 @@ class ChunkCheckpointer:
         settlements = self._enqueue_checkpoint(token_range, is_window=False)
         if token_range.with_window:
             settlements += self._enqueue_checkpoint(token_range, is_window=True)
-        self._apply(settlements)
+        self._after_queue_change(settlements)
 
     def _enqueue_checkpoint(self, token_range: CheckpointRange, *, is_window: bool) -> list[Settlement]:
         self._counts.enqueued += 1
@@ -269,50 +260,7 @@ class ChunkCheckpointer:
 
     def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
         """Record the use of an admitted request's chunks. For a new request, also retry those that were dropped."""
-        prompt = self._prompt_chunks(fingerprint, request, chunk_hashes)
-
-        # The catalog and the drain keep the window at the end of a prompt in preference to those within an answer.
-        # The prompt ends at `output_start`. Its last token is always prefilled, so a prompt of 512 tokens can reuse
-        # only one chunk of 256, and one of 513 tokens can reuse two.
-        chunks_before_output = 0
-        if self._layout.sparse_groups:
-            chunks_before_output = max(0, request.output_start - 1) // prompt.chunk_tokens
-        if chunks_before_output:
-            self._prompt_ends[prompt.hashes[chunks_before_output - 1]] = None
-
-        # A use postpones the chunks' expiry, in S3 and in the local tiers.
-        self._usage.record(prompt.owner, prompt.hashes, prompt_chunks=chunks_before_output)
-        for tier in self._tiers.local.tiers:
-            tier.touch(prompt.hashes)
-
-        # A request that continues an earlier attempt's answer does not count as a reuse. Otherwise every long answer
-        # would compete with reused prefixes in a drain.
-        is_reuse = not (request.resumed or request.interrupted)
-        self._retrier.note_use(prompt, is_reuse=is_reuse)
-        if is_reuse:
-            self._retrier.retry_reused(prompt)
-
-    def _prompt_chunks(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> PromptChunks:
-        """Complete the hashes of a request's full chunks with those of the chain's root and tail."""
-        chunking = self._layout.chunking
-        root_hash = root(fingerprint, request.tenant_salt, chunking)
-        hashes = list(chunk_hashes)
-
-        tail_parent = hashes[-1] if hashes else root_hash
-        tail_start = len(hashes) * chunking.chunk_tokens
-        tail = Chain(tail_parent, tail_start, chunking=chunking).extend(request.tokens[tail_start:]).tail
-        if tail:
-            hashes.append(tail.hash)
-
-        return PromptChunks(
-            fingerprint=fingerprint,
-            owner=owner(request.tenant_salt),
-            tokens=request.tokens,
-            chunk_tokens=chunking.chunk_tokens,
-            root=root_hash,
-            hashes=hashes,
-            tail_end=tail.end if tail else None,
-        )
+        self._prompts.note_prompt(fingerprint, request, chunk_hashes)
 
     def enqueue_restored(self, restore: RestorePlan, load: ChunkLoad) -> None:
         """Save a restored chunk that S3 seems to lack, unless it is pending or known to be durable."""
@@ -334,12 +282,9 @@ class ChunkCheckpointer:
 
     async def drop_owner(self, owner_id: str) -> None:
         """Drop a purged tenant's checkpoints, and wait for the captures and uploads that they have begun."""
-
-        def children_first(checkpoint: Checkpoint) -> tuple[int, bool]:
-            return -checkpoint.range.start, not checkpoint.is_window
-
         # Dropping a parent first would end its children as PARENT_DROPPED, and so keep them for a retry.
-        for checkpoint in sorted(self._queue.pending(), key=children_first):
+        children_first = sorted(self._queue.pending(), key=parents_first, reverse=True)
+        for checkpoint in children_first:
             if checkpoint.range.owner == owner_id:
                 self._settle(checkpoint, Outcome.PURGED)
         self._retrier.forget_owner(owner_id)
@@ -359,7 +304,7 @@ class ChunkCheckpointer:
         self._catalog_failure = None
         for checkpoint in self._queue.pending():
             checkpoint.waiting_since = time.monotonic()
-        self._retrier.retry_at_drain_start(self._prompt_ends)
+        self._retrier.retry_at_drain_start(self._prompts.prompt_ends)
         self._changed.set()
 
     async def drain(self, timeout_s: float) -> int:
@@ -415,8 +360,8 @@ class ChunkCheckpointer:
         with self._copying_of(checkpoint) as borrowed, suppress(TierError):
             await self._capture(checkpoint, borrowed)
         if self._defers_uploads:
-            self._settle(checkpoint, Outcome.LOCAL_ONLY)
-        self._apply(self._queue.finish_capture(checkpoint))
+            self._settle(checkpoint, Outcome.LOCAL_ONLY)  # `finish_capture` then ignores it.
+        self._after_queue_change(self._queue.finish_capture(checkpoint))
 
     async def _capture(self, checkpoint: Checkpoint, borrowed: ExitStack) -> None:
         """Bring a checkpoint into the local tiers, or drop it if the engine has evicted its only copy."""
@@ -426,23 +371,24 @@ class ChunkCheckpointer:
         for cached in objects:
             self._tiers.local.write_behind(cached)
 
-        # The rest detects an evicted chunk early. In three cases, that is left to the upload, which looks for a copy.
+        # Drop the chunk now if it is clearly lost. In these three cases, the upload decides that instead.
         is_repeated_or_settled = checkpoint.stage is not Stage.CAPTURING  # A repeated capture keeps its later stage.
-        is_from_cache = checkpoint.range.sequence_id == NO_SEQUENCE
         has_untried_range = len(checkpoint.ranges) != ranges_before
-        if is_repeated_or_settled or is_from_cache or has_untried_range:
+        if is_repeated_or_settled or _is_off_device(checkpoint.range) or has_untried_range:
             return
         missing_full_attention = [group for group in _missing_groups(groups, objects) if not group.window]
-        all_on_ssd = all(self._tiers.candidates(_local_request(checkpoint, group)) for group in missing_full_attention)
-        if not all_on_ssd:
+        if not all(self._is_on_ssd(checkpoint, group) for group in missing_full_attention):
             self._settle(checkpoint, Outcome.EVICTED)
+
+    def _is_on_ssd(self, checkpoint: Checkpoint, group: Group) -> bool:
+        return bool(self._tiers.candidates(_local_request(checkpoint, group)))
 
     @contextmanager
     def _copying_of(self, checkpoint: Checkpoint) -> Iterator[ExitStack]:
         """Track a capture or an upload, and drop its checkpoint after an unexpected error.
 
         Yields:
-            A stack for the objects that are borrowed from RAM, which are released when the block ends.
+            A stack for the objects that are borrowed from RAM. They cannot be evicted until the block ends.
         """
         self._copying.append(checkpoint)
         try:
@@ -461,13 +407,14 @@ class ChunkCheckpointer:
         """Borrow the objects of `groups` that RAM has, and capture the others if the device still has them."""
         objects = []
         for group in groups:
+            # This read is not a use, so it neither counts as a cache hit nor keeps the object in RAM for longer.
             cached = self._tiers.local.borrow(_local_request(checkpoint, group).id, is_use=False)
             if cached is not None:
                 objects.append(borrowed.enter_context(cached))
 
         # Each range belongs to another sequence, and any of those may still be resident.
         for token_range in list(checkpoint.ranges):
-            if token_range.sequence_id == NO_SEQUENCE or checkpoint.settled:
+            if _is_off_device(token_range) or checkpoint.settled:
                 continue
             missing = _missing_groups(groups, objects)
             if not missing:
@@ -505,7 +452,7 @@ class ChunkCheckpointer:
                 self._settle(first, Outcome.MISSING_PARENT)
 
         for checkpoint in chain:
-            self._apply(self._queue.finish_lookup(checkpoint, stored.get(checkpoint.range.hash, ())))
+            self._after_queue_change(self._queue.finish_lookup(checkpoint, stored.get(checkpoint.range.hash, ())))
             # A cheap tail is not uploaded. It was looked up all the same, because a short turn may compute no other
             # chunk, and only a lookup reveals that the catalog has evicted the prefix before it.
             if not self._queue.draining and self._is_cheap_tail(checkpoint.range):
@@ -553,19 +500,14 @@ class ChunkCheckpointer:
         return True
 
     async def _upload(self, checkpoint: Checkpoint, borrowed: ExitStack) -> None:
+        """Write the layer groups that S3 lacks. If their objects are gone, settle or requeue the checkpoint."""
         # Charge the bandwidth before the first wait, so that the other upload loops see it.
         groups = [group for group in self._groups_of(checkpoint) if group.name not in checkpoint.stored_groups]
         sizes = {group: _local_request(checkpoint, group).size for group in groups}
         self._pacer.charge(sum(sizes.values()), time.monotonic())
 
-        # Collect the objects: from RAM or the device, or else from the SSD.
         ranges_before = len(checkpoint.ranges)
-        objects = await self._bring_into_ram(checkpoint, groups, self._upload_executor, borrowed)
-        for group in _missing_groups(groups, objects):
-            request = _local_request(checkpoint, group)
-            result = await HedgedRead(self._reads, request, self._tiers.candidates(request)).run()
-            if isinstance(result, FetchedObject):
-                objects.append(borrowed.enter_context(result.cached))
+        objects = await self._collect_objects(checkpoint, groups, borrowed)
 
         # The engine frees sliding windows and states early, so a chunk is saved without them if necessary. Without
         # its full-attention layers, it would be useless.
@@ -586,6 +528,19 @@ class ChunkCheckpointer:
         record = await _run_on(self._upload_executor, partial(self._put, checkpoint.range, objects))
         self._uploads_failing = False
         self._queue.finish_upload(checkpoint, record, time.monotonic())
+
+    async def _collect_objects(
+        self, checkpoint: Checkpoint, groups: Sequence[Group], borrowed: ExitStack
+    ) -> list[BorrowedObject]:
+        """Borrow the objects to upload from RAM. Bring missing ones there from the device, or else from the SSD."""
+        objects = await self._bring_into_ram(checkpoint, groups, self._upload_executor, borrowed)
+        for group in _missing_groups(groups, objects):
+            request = _local_request(checkpoint, group)
+            ssd_read = HedgedRead(self._reads, request, self._tiers.candidates(request))
+            result = await ssd_read.run()
+            if isinstance(result, FetchedObject):
+                objects.append(borrowed.enter_context(result.cached))
+        return objects
 
     def _put(self, token_range: CheckpointRange, objects: Sequence[BorrowedObject]) -> Chunk:
         """Write objects to S3, and return the chunk's catalog record. This blocks, and is safe to repeat."""
@@ -623,9 +578,7 @@ class ChunkCheckpointer:
 
         for record in records:
             self._unpublished.note_published(record)
-            # The prompt's end was reported at its admission, when the catalog may not have had this chunk yet.
-            if record.hash in self._prompt_ends:
-                self._usage.record(record.owner, [record.hash], prompt_chunks=1)
+            self._prompts.note_published(record)
         for checkpoint in batch:
             self._settle(checkpoint, Outcome.PUBLISHED)
 
@@ -634,7 +587,7 @@ class ChunkCheckpointer:
 
         Raises:
             CatalogError: So that the publish loop backs off. A missing parent raises nothing, since dropping the chunk
-                starts a backfill, which repairs the prefix.
+                makes the retrier enqueue its whole prefix again.
         """
         if len(batch) > 1:  # One bad chunk fails the whole call, so publish them separately to save the others.
             for checkpoint in batch:
@@ -679,20 +632,21 @@ class ChunkCheckpointer:
             self._settle(checkpoint, Outcome.TIMED_OUT)
 
     def _settle(self, checkpoint: Checkpoint, outcome: Outcome) -> None:
-        self._apply(self._queue.settle(checkpoint, outcome))
+        self._after_queue_change(self._queue.settle(checkpoint, outcome))
 
-    def _apply(self, settlements: Sequence[Settlement]) -> None:
+    def _after_queue_change(self, settlements: Sequence[Settlement]) -> None:
         """Report the checkpoints that one queue operation has ended, and wake the loops."""
         for settlement in settlements:
             self._count(settlement)
             self._retrier.note_settlement(settlement)
             # The engine expects one result for each range. Of a range's two checkpoints, the window's is reported,
             # because a window becomes durable only after its chunk.
-            is_final_for_range = settlement.is_window == settlement.range.with_window
+            has_window_checkpoint = settlement.range.with_window
+            is_final_for_range = settlement.is_window if has_window_checkpoint else not settlement.is_window
             if is_final_for_range:
                 self._engine.settle_checkpoint(settlement.range, durable=settlement.outcome.durable)
 
-        self._retrier.backfill_gaps(settlements)
+        self._retrier.backfill_gaps(settlements)  # If a drop has left a gap in a stored prefix, enqueue it again.
         self._counts.pending = len(self._queue)
         self._changed.set()
 
@@ -713,6 +667,11 @@ class ChunkCheckpointer:
                 self._dropped_during_drain.add(settlement.key)
 
 
+def _is_off_device(token_range: CheckpointRange) -> bool:
+    """Return whether a range is a retry without a sequence, whose bytes can come only from RAM or the SSD."""
+    return token_range.sequence_id == NO_SEQUENCE
+
+
 def _missing_groups(groups: Sequence[Group], objects: Sequence[BorrowedObject]) -> list[Group]:
     """Return the layer groups that have no object among `objects`."""
     present = {cached.key.group for cached in objects}
@@ -720,7 +679,7 @@ def _missing_groups(groups: Sequence[Group], objects: Sequence[BorrowedObject]) 
 
 
 def _local_request(checkpoint: Checkpoint, group: Group) -> ObjectRequest:
-    """Describe one of a checkpoint's objects. It names no remote copy, so `TierSet.candidates` gives only the SSD."""
+    """Describe one of a checkpoint's objects. It names no peer and no S3 key, so only the SSD can be its source."""
     return ObjectRequest(object_metadata(checkpoint.range, group), group, checkpoint.range.tokens)
 
 

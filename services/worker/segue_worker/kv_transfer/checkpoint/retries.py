@@ -1,15 +1,25 @@
 """Enqueues a KV cache chunk again if it is not durable. This module does no I/O.
 
 The checkpointer saves computed chunks to S3, and drops a chunk if its queue is full, if S3 is too slow, or if the
-engine evicts the chunk first. Dropping is normal beside a GPU, since most chunks are never used again. A chunk is
-enqueued again only when there is new evidence that saving it is worthwhile. These are all the cases:
+engine evicts the chunk first. Dropping is normal beside a GPU, since most chunks are never used again.
+
+The checkpointer's queue uses these terms:
+
+    range       A `CheckpointRange`: the engine's description of a chunk to save.
+    window      The part of a chunk that is in sparse layer groups. It has a checkpoint of its own, and so is retried
+                separately. A range with `with_window` set enqueues both checkpoints.
+    key         Identifies a checkpoint: the chunk's hash, or `checkpoint_key(hash, is_window=True)` for its window.
+    settlement  The end of a checkpoint, with an `Outcome`: durable, LOCAL_ONLY (kept out of S3 on purpose) or dropped.
+    reused      Seen in the prompt of a later request. The queue saves such chunks first, and never times them out.
+
+A chunk is enqueued again only when there is new evidence that saving it is worthwhile. These are all the cases:
 
     cause     when                              which chunks are enqueued
     --------  --------------------------------  -------------------------------------------------------------
     REUSE     A new request is admitted.        The chunks of its prompt that this process has dropped.
     RESTORE   A restore loads a chunk that is   That chunk. Another process may have computed it, so this one
               in a cache but not in S3.         would not know it as dropped.
-    BACKFILL  A checkpoint fails in a way that  The prefix up to that chunk, which the engine offers again
+    BACKFILL  A checkpoint fails in a way that  The prefix up to that chunk, which is captured again
               leaves a gap in a stored prefix.  from the device. It cannot wait for a request: none may come.
     DRAIN     The worker is about to leave.     The recently dropped chunks, and those that the setting
                                                 `upload=drain` has deferred. No other worker may have them.
@@ -17,16 +27,8 @@ enqueued again only when there is new evidence that saving it is worthwhile. The
 Every case ends in `CheckpointRetrier._enqueue_again`, and the chunk then takes the same way as a new one. Failed calls
 to S3 or the catalog are a different matter: the checkpointer repeats those while the chunk stays in its queue.
 
-Terms from the queue and the engine:
-
-    range       A `CheckpointRange`: the engine's description of a chunk to save.
-    window      A chunk's sparse layer groups. They have a checkpoint of their own, and so are retried separately. A
-                range with `with_window` set enqueues both checkpoints.
-    key         Identifies a checkpoint: the chunk's hash, or `checkpoint_key(hash, is_window=True)` for its window.
-    settlement  The end of a checkpoint, with an `Outcome`: durable, LOCAL_ONLY (kept out of S3 on purpose) or dropped.
-    reused      Seen in the prompt of a later request. The queue saves such chunks first, and never times them out.
-
-The queue remembers only the keys of dropped checkpoints. This module keeps their ranges, but for fewer of them.
+The queue remembers the keys of many dropped checkpoints, but a retry needs a range. This module keeps the ranges of the
+latest `_MAX_RETRYABLE` drops. For an older drop, REUSE rebuilds the range from the request's prompt.
 """
 
 from __future__ import annotations
@@ -53,6 +55,7 @@ NO_SEQUENCE = -1
 
 _MAX_RETRYABLE = 4_096
 _MAX_REMEMBERED_HASHES = 32_768
+"""The most chunks that are remembered as backfilled."""
 
 _RETRYABLE_OUTCOMES = frozenset({Outcome.TIMED_OUT, Outcome.PARENT_DROPPED, Outcome.QUEUE_FULL, Outcome.FAILED})
 """After these drops, the chunk's bytes probably still exist, so its range is kept for a later retry."""
@@ -108,7 +111,7 @@ class CheckpointRetrier:
     """Remembers the chunks that are not durable, and enqueues them again. Use it on the event loop only.
 
     Args:
-        engine: Offers a prefix again for a backfill.
+        engine: Supplies new ranges of a prefix for a backfill.
         layout: The model's layer groups.
         queue: The checkpointer's queue, which knows the chunks that are pending, durable, dropped or reused.
         enqueue: The checkpointer's `enqueue`. If it drops a chunk, it calls back into this object before it returns.
@@ -132,8 +135,9 @@ class CheckpointRetrier:
         self._counts = counts
         # The ranges of recently dropped checkpoints, by checkpoint key and oldest first.
         self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()
+        longest_window_chunks = max(layout.sparse_groups.values(), default=1)
         # The chunks that `upload=drain` has kept out of S3 so far.
-        self._deferred = RecentChunks(max_deferred, window_chunks=max(layout.sparse_groups.values(), default=1))
+        self._deferred = RecentChunks(max_deferred, window_chunks=longest_window_chunks)
         # The hashes of the chunks that have been backfilled since a request last used them.
         self._backfilled: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
 
@@ -166,7 +170,7 @@ class CheckpointRetrier:
         for chunk_hash in filter(self._deferred.__contains__, prompt.hashes):
             self._deferred.move_to_end(chunk_hash)
             if is_reuse:
-                self._queue.note_reuse(chunk_hash)
+                self._queue.mark_reused(chunk_hash)
 
     def forget_owner(self, owner_id: str) -> None:
         """Forget a purged tenant's chunks, so that a drain does not save them."""
@@ -181,7 +185,8 @@ class CheckpointRetrier:
         """REUSE: give priority to the unsaved chunks of a new request's prompt, and enqueue the dropped ones."""
         if self._queue.all_durable:  # A shortcut: nothing is pending or dropped.
             return
-        dropped_keys = self._queue.mark_reused(prompt.hashes)
+        # This raises the priority of the prompt's unsaved checkpoints, and returns the keys of the dropped ones.
+        dropped_keys = self._queue.mark_prompt_reused(prompt.hashes)
         if not dropped_keys:
             return
 
@@ -189,7 +194,7 @@ class CheckpointRetrier:
         for key in dropped_keys:
             if key in self._retryable:
                 self._retry_dropped(key, RetryCause.REUSE)
-            elif key in index_by_hash:
+            elif key in index_by_hash:  # The key is a chunk's hash, and not that of a window.
                 # The engine's range is no longer known, but RAM or the SSD may still have the chunk.
                 self._enqueue_again(prompt.range_at(index_by_hash[key]), RetryCause.REUSE)
 
@@ -202,7 +207,7 @@ class CheckpointRetrier:
             keys.append(checkpoint_key(chunk.hash, is_window=True))
 
         for key in keys:
-            self._queue.note_reuse(key)
+            self._queue.mark_reused(key)
         if not all(map(self._queue.is_pending_or_durable, keys)):
             token_range = _cached_range(restore.fingerprint, restore.owner, chunk, load.tokens)
             self._enqueue_again(replace(token_range, with_window=with_window), RetryCause.RESTORE)
@@ -210,14 +215,15 @@ class CheckpointRetrier:
     def backfill_gaps(self, settlements: Sequence[Settlement]) -> None:
         """BACKFILL: if the result of one queue operation leaves a gap in a prefix, enqueue that prefix again."""
         # No chunk depends on sparse layer groups, so dropping those leaves no gap.
-        chunks = [settlement for settlement in settlements if not settlement.is_window]
+        of_chunks = [settlement for settlement in settlements if not settlement.is_window]
         # The first settlement gives the cause. Any others are further ranges of the same chunk, and its descendants.
-        if not chunks or chunks[0].outcome not in _BACKFILL_OUTCOMES:
+        if not of_chunks or of_chunks[0].outcome not in _BACKFILL_OUTCOMES:
             return
 
         # The longest prefix goes first, because its backfill covers all its ancestors.
-        for settlement in sorted(chunks, key=lambda other: -other.range.end):
-            self._backfill(settlement.range)
+        failed_ranges = [settlement.range for settlement in of_chunks]
+        for failed in sorted(failed_ranges, key=lambda token_range: token_range.end, reverse=True):
+            self._backfill(failed)
 
     def _backfill(self, failed: CheckpointRange) -> None:
         # A chunk is backfilled only once between the requests that use it, so that a lasting failure cannot loop.
@@ -225,8 +231,8 @@ class CheckpointRetrier:
             return
 
         # The engine returns new ranges for the prefix that ends with `failed`, except for the chunks in `skip`.
-        # Normally, chunks that have been backfilled before are skipped. After a tail, the request computes no more
-        # chunks whose failure could start a backfill, so this last one covers the whole prefix.
+        # Normally, those are the chunks that have been backfilled before. A tail is a request's last chunk, so no
+        # later failure will start another backfill. Its backfill is the last chance, and skips nothing.
         skip = () if failed.tail else self._backfilled
         ranges = self._engine.backfill(failed, skip)
         self._backfilled.update((token_range.hash, None) for token_range in ranges)
@@ -239,21 +245,26 @@ class CheckpointRetrier:
         """DRAIN, while requests are still running: enqueue the dropped chunks that were reused, and all deferred ones.
 
         Args:
-            prompt_ends: The hash of the last full chunk of each recent prompt, where a window is worth saving.
+            prompt_ends: The hash of the last full chunk of each recent prompt. A deferred window that ends there can
+                be worth saving, because the next turn continues from it if the client rewrites the answer.
         """
         reused_keys = filter(self._queue.was_reused, self._retryable)
         for key in sorted(reused_keys, key=lambda key: self._retryable[key].start):  # Parents first.
             self._retry_dropped(key, RetryCause.DRAIN)
 
+        # This empties `_deferred`. It gives whole prefixes, parents first, without the windows that are not needed.
         for token_range in self._deferred.take_prefixes(prompt_ends):
             # No request has reused a conversation's last turn yet, but it is as valuable as the turns before it.
             if self._queue.was_reused(token_range.parent):
-                self._queue.note_reuse(token_range.hash)
-                self._queue.note_reuse(checkpoint_key(token_range.hash, is_window=True))
+                self._queue.mark_reused(token_range.hash)
+                self._queue.mark_reused(checkpoint_key(token_range.hash, is_window=True))
             self._enqueue_again(token_range, RetryCause.DRAIN)
 
     def take_all_dropped(self) -> list[CheckpointRange]:
-        """Remove and return the ranges of all dropped chunks, parents first, for `retry_at_drain_end`."""
+        """Remove and return the ranges of all dropped chunks, parents first.
+
+        At the end of a drain, the checkpointer passes them to `retry_at_drain_end` in batches that fit into its queue.
+        """
         distinct = dict.fromkeys(self._retryable.values())  # A chunk and its sparse groups can share a range.
         self._retryable.clear()
         return sorted(distinct, key=lambda token_range: token_range.start)

@@ -1,7 +1,10 @@
 """Carries out purges on this worker, and confirms them to the catalog.
 
 The catalog's cleanup rules list each tenant's latest purge, identified by a random serial number. They also give the
-retention limits, which say how long chunks may be kept. `Eraser` applies those in two loops, which `run` starts.
+retention limits, which say how long chunks may be kept. `Eraser` enforces these limits in tasks that `run` starts.
+
+The worker reports to the catalog which version of the rules it has read, and which purges it is still running. That
+report confirms all the other purges of that version.
 
 The worker reads the rules when the catalog announces a new version (`note_version`), and once an hour to renew its
 confirmation. Every endpoint map and keepalive carries the current version, so a lost announcement is soon repeated.
@@ -46,12 +49,14 @@ if TYPE_CHECKING:  # Engines without storage run without the S3 client.
 
 log = get_logger(__name__)
 
-_REFRESH_INTERVAL_S = 3_600.0
+_FULL_READ_INTERVAL_S = 3_600.0
 _RELEASE_POLL_S = 0.1
 _NEXT_ATTEMPT_S = 2.0
 """A purge stays unconfirmed this long after a request's attempt has ended, in case the next attempt is on its way."""
 _HIDE_TIMEOUT_S = 10.0
+"""How long `refresh` waits for the running purges to pass step 1."""
 _CATCH_UP_STEP_S = 15.0
+"""The time limit for each of the two accesses to the SSD at startup."""
 _NO_VERSION = ""
 """As the version that the worker knows, this makes the catalog send the complete rules."""
 
@@ -62,12 +67,12 @@ class _Purge:
 
     Attributes:
         serial: The number that identifies it.
-        ordered_by: The latest time at which it can have been ordered, in seconds on the monotonic clock. The catalog
+        ordered_no_later_than: In seconds on the monotonic clock. The exact time is unknown, because the catalog
             gives only a minimum for its age.
     """
 
     serial: int
-    ordered_by: float
+    ordered_no_later_than: float
 
 
 @dataclass(slots=True)
@@ -113,18 +118,20 @@ class CacheCleaner:
         self._tasks = asyncio.TaskGroup()
 
         # These three are keyed by owner id.
-        self._purges: dict[str, _Purge] = {}  # The latest purge.
-        self._handled: dict[str, int] = {}  # The serial of the last purge that was started, or found applied.
+        self._latest_purges: dict[str, _Purge] = {}
+        self._handled_serials: dict[str, int] = {}  # Of the last purge that was started, or found applied on the SSD.
         self._running: dict[str, _Progress] = {}
 
         self._version = _NO_VERSION  # The version of the rules that were last read.
         self._confirmed: cleanup_pb2.ConfirmPurgesRequest | None = None  # The last report that the catalog accepted.
-        self._reading = asyncio.Lock()  # Held while the rules are being read.
-        self._refresh_at = 0.0  # The monotonic time at which the rules are read even if their version is the same.
+        self._rules_lock = asyncio.Lock()
+        self._full_read_at = 0.0  # The monotonic time at which the rules are read even if their version is the same.
         self._sync_due = asyncio.Event()  # Makes `run` read the rules and report the progress.
 
     async def catch_up(self) -> None:
-        """Apply earlier purges to the engine and the SSD. If the SSD fails or hangs, their chunks are hidden.
+        """Apply earlier purges to the engine and the SSD.
+
+        If the SSD fails or hangs, the purged chunks are only hidden, and `run` repeats those purges.
 
         Raises:
             CatalogError: If the catalog is unavailable. The call may be repeated.
@@ -136,23 +143,23 @@ class CacheCleaner:
             # which follows, fails too and reports the reason.
             return
 
-        serials = {owner: purge.serial for owner, purge in self._purges.items()}
+        serials = {owner: purge.serial for owner, purge in self._latest_purges.items()}
         # A remote engine's server outlives its worker, and can still hold KV cache from before any of these purges.
         for owner in serials:
             self._purge_device(owner)
         if self._eraser is None or not self._eraser.has_ssd:
-            self._handled = serials
+            self._handled_serials = serials
             return
 
         # The SSD records which purges it has applied. It has missed those that were ordered while it had no worker.
         with suppress(TimeoutError):  # All purges then count as missed.
-            self._handled = dict(await asyncio.wait_for(self._eraser.load_applied_purges(), _CATCH_UP_STEP_S))
-        missed = {owner: serial for owner, serial in serials.items() if self._handled.get(owner) != serial}
+            self._handled_serials = dict(await asyncio.wait_for(self._eraser.load_applied_purges(), _CATCH_UP_STEP_S))
+        missed = {owner: serial for owner, serial in serials.items() if self._handled_serials.get(owner) != serial}
         if missed:
             await self._eraser.hide(missed)
             with suppress(OSError, TimeoutError):
                 await asyncio.wait_for(self._eraser.erase_ssd(missed), _CATCH_UP_STEP_S)
-                self._handled |= missed
+                self._handled_serials |= missed
                 log.info("applied the purges that the SSD had missed", owners=len(missed))
 
     async def run(self) -> None:
@@ -166,13 +173,13 @@ class CacheCleaner:
                 self._sync_due.clear()
                 try:
                     await self._read_rules()
-                    await self._confirm()
+                    await self._report_progress()
                 except CatalogError as error:
                     log.debug("cannot follow the catalog's purges; retrying", error=str(error))
                     await retry.wait()
                     continue
                 retry.reset()
-                await wait_until_set(self._sync_due, self._refresh_at - time.monotonic())
+                await wait_until_set(self._sync_due, self._full_read_at - time.monotonic())
 
     def note_version(self, version: str) -> None:
         """Have `run` read the rules if the catalog announces a version that this worker does not have."""
@@ -182,6 +189,8 @@ class CacheCleaner:
     async def refresh(self) -> None:
         """Read the rules now, and wait until all purges have passed step 1. `run` must be running.
 
+        The worker calls this before it registers again after losing its lease, since it may have missed a purge.
+
         Raises:
             CatalogUnavailableError: If that cannot be done now. The call may be repeated.
         """
@@ -190,71 +199,78 @@ class CacheCleaner:
         self._sync_due.set()  # New rules must be confirmed.
         try:
             async with asyncio.timeout(_HIDE_TIMEOUT_S):
-                while not_hidden := [running for running in self._running.values() if not running.hidden.is_set()]:
+                while True:  # Further purges can start during the wait.
+                    not_hidden = [progress for progress in self._running.values() if not progress.hidden.is_set()]
+                    if not not_hidden:
+                        return
                     await not_hidden[0].hidden.wait()
         except TimeoutError:
             raise CatalogUnavailableError("a purge is still being applied", None) from None
 
     def note_request(self, request: GenerationRequest) -> None:
         """Repeat a tenant's purge if a request from before it has just been admitted. `run` must be running."""
-        if not self._purges:
+        if not self._latest_purges:
             return
         owner = _owner_of(request.tenant_salt)
-        purge = self._purges.get(owner)
+        purge = self._latest_purges.get(owner)
         request_started = time.monotonic() - request.age_ms / 1e3
-        if purge is not None and request_started < purge.ordered_by:
+        if purge is not None and request_started < purge.ordered_no_later_than:
             self._start_purge(owner, purge.serial)
             self._sync_due.set()
 
     async def _read_rules(self) -> None:
-        async with self._reading:  # An older answer must not replace a newer one.
-            known_version = self._version if time.monotonic() < self._refresh_at else _NO_VERSION
+        """Fetch the rules if they have changed or a full read is due, and start the purges that are new."""
+        async with self._rules_lock:  # An older answer must not replace a newer one.
+            known_version = self._version if time.monotonic() < self._full_read_at else _NO_VERSION
             rules = await self._catalog.cleanup_rules(known_version)
             if not rules.HasField("retentions"):
                 return  # The rules have not changed, so the catalog has sent only their version.
 
             self._version = rules.version
-            self._refresh_at = time.monotonic() + _REFRESH_INTERVAL_S
+            self._full_read_at = time.monotonic() + _FULL_READ_INTERVAL_S
             self._confirmed = None  # The catalog forgets a worker that does not renew its confirmation.
             if self._eraser is not None:
                 self._eraser.apply_rules(rules.retentions)
             self._note_purges(rules)
             for purge in rules.purges:
-                if purge.serial != self._handled.get(purge.owner):
+                if purge.serial != self._handled_serials.get(purge.owner):
                     self._start_purge(purge.owner, purge.serial)
 
     def _note_purges(self, rules: cleanup_pb2.CleanupRules) -> None:
         for purge in rules.purges:
-            known = self._purges.get(purge.owner)
+            known = self._latest_purges.get(purge.owner)
             if known is None or known.serial != purge.serial:
-                self._purges[purge.owner] = _Purge(purge.serial, ordered_by=time.monotonic() - purge.min_age_s)
+                self._latest_purges[purge.owner] = _Purge(
+                    purge.serial, ordered_no_later_than=time.monotonic() - purge.min_age_s
+                )
 
-    async def _confirm(self) -> None:
+    async def _report_progress(self) -> None:
         """Report that all purges in this version of the rules are done, except the running ones."""
-        progress = cleanup_pb2.ConfirmPurgesRequest(
+        report = cleanup_pb2.ConfirmPurgesRequest(
             worker=self._worker_id,
             volume_id=self._eraser.volume_id if self._eraser else "",
             version=self._version,
-            unfinished={owner: running.waiting_for for owner, running in self._running.items()},
+            unfinished={owner: progress.waiting_for for owner, progress in self._running.items()},
         )
-        if progress != self._confirmed:
-            await self._catalog.confirm_purges(progress)
-            self._confirmed = progress
+        if report != self._confirmed:
+            await self._catalog.confirm_purges(report)
+            self._confirmed = report
 
     def _start_purge(self, owner: str, serial: int) -> None:
+        """Start a purge at step 1, in place of any that is running for the same owner."""
         older = self._running.get(owner)
         if older:
             older.task.cancel()
             older.hidden.set()  # This only wakes `refresh`, which then waits for the new purge instead.
 
-        self._handled[owner] = serial
-        running = _Progress()
-        self._running[owner] = running
-        running.task = self._tasks.create_task(self._purge(owner, serial, running), name=f"purge {owner}")
+        self._handled_serials[owner] = serial
+        progress = _Progress()
+        self._running[owner] = progress
+        progress.task = self._tasks.create_task(self._purge(owner, serial, progress), name=f"purge {owner}")
 
-    async def _purge(self, owner: str, serial: int, running: _Progress) -> None:
+    async def _purge(self, owner: str, serial: int, progress: _Progress) -> None:
         eraser = self._eraser
-        assignments = {assignment for assignment, salt in self._tenant_salts().items() if _owner_of(salt) == owner}
+        admitted = {assignment for assignment, salt in self._tenant_salts().items() if _owner_of(salt) == owner}
 
         # Step 1: hide the chunks. The engine returns the tenant's assignments that still hold pages.
         with_pages = set(self._purge_device(owner))
@@ -263,23 +279,23 @@ class CacheCleaner:
                 # An upload to a store that hangs can take long to end, so `hidden` is set without waiting for it.
                 tasks.create_task(eraser.stop_transfers(owner))
                 await eraser.hide({owner})
-            running.hidden.set()
+            progress.hidden.set()
 
         # Step 2: wait for the requests from before the purge, and hide the chunks that they have brought back.
-        running_before = assignments | with_pages
-        while not running_before.isdisjoint(self._tenant_salts()):  # noqa: ASYNC110 - too rare for an event
+        from_before = admitted | with_pages
+        while not from_before.isdisjoint(self._tenant_salts().keys()):  # noqa: ASYNC110 - too rare for an event
             await asyncio.sleep(_RELEASE_POLL_S)
         # An assignment that reserved its pages only after step 1 looked new to the engine, which has cached its prefix.
-        if assignments - with_pages:
+        if admitted - with_pages:
             self._purge_device(owner)
-        if assignments:
+        if admitted:  # A further attempt of one of these requests would restart the purge during this wait.
             await asyncio.sleep(_NEXT_ATTEMPT_S)
         if eraser is not None:
             await eraser.stop_transfers(owner)
             await eraser.hide({owner})
 
             # Step 3: delete the files.
-            running.waiting_for = maintenance_pb2.PENDING_REASON_DISK
+            progress.waiting_for = maintenance_pb2.PENDING_REASON_DISK
             self._sync_due.set()
             await _erase_ssd(eraser, {owner: serial})
 

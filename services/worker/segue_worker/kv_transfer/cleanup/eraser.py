@@ -31,8 +31,8 @@ from segue.service.logs import get_logger
 from segue.supervision import wait_until_set
 from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
-from segue_worker.kv_transfer.tiers.hedged_read import SharedReads
 from segue_worker.kv_transfer.tiers.local.cache import LocalCache
+from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from segue_worker.kv_transfer.tiers.ssd import erasure as ssd_erasure
 
 log = get_logger(__name__)

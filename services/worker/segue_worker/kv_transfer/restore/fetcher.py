@@ -1,19 +1,17 @@
 """Brings KV cache objects into RAM for all restores, within limits on memory.
 
-The restorer calls `ObjectFetcher.acquire` for each chunk, and `release` once it has copied the chunk to the device.
+A restore calls `ObjectFetcher.acquire` for each chunk, and `release` once the chunk has been copied to the device.
 Each object of the chunk is in one of three cases:
 
 - It is in RAM already. It is borrowed at once, which protects it from eviction until its release.
 - Another restore is fetching it, or still holds its fetch. This restore joins that fetch.
-- It needs a new fetch, which is a `HedgedRead` from the best of its sources. The fetch's bytes count against a memory
-  limit until its last user releases it.
+- It needs a new fetch. That is a `HedgedRead`, which asks the best source, and the next if that one fails or is slow.
+  The fetch's bytes count against a memory limit until its last user releases it.
 
 The SSD, peers and S3 each have their own memory limit (a `ByteGate`, which is a semaphore of bytes). With one limit,
 slow reads from S3 would soon hold all of it, and restores from the SSD would advance at their pace. Each also has a
 `RestoreQueue`, in which the restore with the least remaining time is first, and only the first may start fetches. A
 restore that reads from several of the three uses the limit and the queue of the farthest: SSD < peers < S3.
-
-`FetchEstimate` predicts a restore's remaining time for that queue.
 
 Restores cannot deadlock on a limit. Each reserves all objects of a chunk at once, in prompt order, so the memory it
 holds always belongs to chunks that it can load and release without reserving more.
@@ -22,17 +20,15 @@ holds always belongs to chunks that it can load and release without reserving mo
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from segue.continuation.errors import TokenMismatchError
-from segue.protocol.messages import Tier
-from segue.protocol.restore_costs import remote_read_ms
 from segue.supervision import shield
 from segue_worker.byte_gate import ByteGate
 from segue_worker.kv_transfer.base import RestoreEnd
+from segue_worker.kv_transfer.restore.estimate import NEAREST_FIRST
 from segue_worker.kv_transfer.restore.queue import QueuedRestore, RestoreQueue
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.hedged_read import (
@@ -40,81 +36,18 @@ from segue_worker.kv_transfer.tiers.hedged_read import (
     FetchFailure,
     FetchResult,
     HedgedRead,
-    SharedReads,
 )
 from segue_worker.kv_transfer.tiers.local.cache import ObjectId
-from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet, is_remote
+from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
+from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 from segue_worker.kv_transfer.tiers.verification import check_tokens
-
-_NEAREST_FIRST = (TierKind.SSD, TierKind.PEER, TierKind.OBJECT)
-_FROM_SSD = frozenset({TierKind.SSD})
-_FROM_PEER = frozenset({TierKind.PEER})
-_FROM_STORE = frozenset({TierKind.OBJECT})
-
-
-class FetchEstimate:
-    """Predicts the time of the fetches that one restore has yet to start. It is the queue's `RemainingReads`.
-
-    Args:
-        tiers: The worker's tiers.
-        chunks: The objects of each chunk, in prompt order.
-
-    Attributes:
-        farthest: The farthest kind of tier that the restore reads from, or the SSD if all objects are in RAM.
-        is_measured: Whether all tiers that it reads from have answered a read before.
-    """
-
-    def __init__(self, tiers: TierSet, chunks: Iterable[Sequence[ObjectRequest]]) -> None:
-        self._meters = tiers.meters()
-        # Bytes by the set of tiers that can deliver them: for each remaining chunk, and in total.
-        self._chunks = deque(_sizes_by_sources(tiers, requests) for requests in chunks)
-        self._sizes: Counter[frozenset[TierKind]] = Counter()
-        for sizes in self._chunks:
-            self._sizes.update(sizes)
-
-        kinds = {kind for sources in self._sizes for kind in sources}
-        self.farthest = max(kinds, key=_NEAREST_FIRST.index, default=TierKind.SSD)
-        self.is_measured = all(self._meters[Tier[kind.name]].estimate().samples for kind in kinds)
-
-    def predict_ms(self) -> float:
-        """Predict the time of the remaining fetches at the tiers' current speeds."""
-        sizes = self._sizes
-        ssd_ms = self._meters[Tier.SSD].estimate().predict_ms(sizes[_FROM_SSD]) if sizes[_FROM_SSD] else 0.0
-        remote_ms = remote_read_ms(
-            self._meters[Tier.PEER].estimate(),
-            self._meters[Tier.OBJECT].estimate(),
-            peer_bytes=sizes[_FROM_PEER],
-            store_bytes=sizes[_FROM_STORE],
-            both_bytes=sizes[_FROM_PEER | _FROM_STORE],
-        )
-        return max(ssd_ms, remote_ms)  # Tiers are read in parallel, so the slowest one decides.
-
-    def note_chunk_started(self) -> None:
-        """Remove the next chunk from the prediction, because its fetches have started."""
-        self._sizes.subtract(self._chunks.popleft())
-
-
-def _sizes_by_sources(tiers: TierSet, requests: Sequence[ObjectRequest]) -> Counter[frozenset[TierKind]]:
-    """Sum the sizes of the objects that are not in RAM, by the set of tiers from which each will be read.
-
-    There are four such sets: {SSD}, {PEER}, {OBJECT} and {PEER, OBJECT}. An object without any source is left out.
-    """
-    sizes: Counter[frozenset[TierKind]] = Counter()
-    for request in requests:
-        if tiers.local.in_ram(request.id):
-            continue
-        best_first = [candidate.source.kind for candidate in tiers.candidates(request)]
-        if not best_first:
-            continue
-        # Peers and S3 are read together, so an object that both have may come from either.
-        sources = frozenset(filter(is_remote, best_first)) if is_remote(best_first[0]) else _FROM_SSD
-        sizes[sources] += request.size
-    return sizes
 
 
 @dataclass(eq=False, slots=True)
 class SharedFetch:
     """The running or finished fetch of one object.
+
+    An object that was in RAM already is represented by a finished fetch, which has only one user.
 
     Attributes:
         id: The object.
@@ -154,8 +87,8 @@ class ObjectFetcher:
         self._tiers = tiers
         self._counts = shared_reads.counts
         self._shared_reads = shared_reads
-        self._gates = {kind: ByteGate(shared_reads.settings.fetch_bytes) for kind in _NEAREST_FIRST}
-        self.queues = {kind: RestoreQueue() for kind in _NEAREST_FIRST}
+        self._gates = {kind: ByteGate(shared_reads.settings.fetch_bytes) for kind in NEAREST_FIRST}
+        self.queues = {kind: RestoreQueue() for kind in NEAREST_FIRST}
         self._joinable: dict[ObjectId, SharedFetch] = {}  # The fetches that are in use and have not failed.
         self._running: set[SharedFetch] = set()  # The fetches whose reads have not ended, even if they are cancelled.
 
@@ -164,7 +97,7 @@ class ObjectFetcher:
         return self._gates[farthest].used
 
     async def acquire(
-        self, requests: Sequence[ObjectRequest], farthest: TierKind, restore: QueuedRestore
+        self, requests: Sequence[ObjectRequest], farthest: TierKind, queued: QueuedRestore
     ) -> list[SharedFetch]:
         """Start or join the fetches of one chunk's objects.
 
@@ -173,7 +106,7 @@ class ObjectFetcher:
         Args:
             requests: The chunk's objects.
             farthest: The restore's farthest kind of source, which selects the queue and the memory limit.
-            restore: The restore's entry in that queue.
+            queued: The restore's entry in that queue.
 
         Returns:
             A fetch for each request, in order. The caller must `release` each exactly once.
@@ -183,12 +116,12 @@ class ObjectFetcher:
         self._counts.waiting += 1
         try:
             while True:
-                fetches = self._join_all(requests)
+                fetches = self._acquire_all_without_reading(requests)
                 if fetches is not None:
                     return fetches
-                if queue.is_first(restore):
+                if queue.is_first(queued):
                     break
-                await queue.wait_for_change(restore)
+                await queue.wait_for_change(queued)
             # Fetches start and end during the wait, so reserve for all objects and return the surplus afterwards.
             await gate.acquire(sum(request.size for request in requests))
         finally:
@@ -196,13 +129,13 @@ class ObjectFetcher:
 
         acquired = []
         for request in requests:
-            fetch = self._join(request)
+            fetch = self._acquire_without_reading(request)
             if fetch is None:
                 fetch = self._start(request, gate)
             else:
-                gate.release(request.size)
+                gate.release(request.size)  # This object needs no new read, so its bytes are surplus.
             acquired.append(fetch)
-        self._count_bytes()
+        self._update_bytes_metric()
         return acquired
 
     def release(self, fetch: SharedFetch) -> None:
@@ -221,11 +154,11 @@ class ObjectFetcher:
         if self._running:
             await asyncio.wait([fetch.future for fetch in self._running])
 
-    def _join_all(self, requests: Sequence[ObjectRequest]) -> list[SharedFetch] | None:
+    def _acquire_all_without_reading(self, requests: Sequence[ObjectRequest]) -> list[SharedFetch] | None:
         """Acquire all the objects if none of them needs a new read. Otherwise acquire nothing and return None."""
         if not all(request.id in self._joinable or self._tiers.local.in_ram(request.id) for request in requests):
             return None
-        joined = [self._join(request) for request in requests]
+        joined = [self._acquire_without_reading(request) for request in requests]
         fetches = [fetch for fetch in joined if fetch is not None]
         if len(fetches) == len(requests):
             return fetches
@@ -233,19 +166,21 @@ class ObjectFetcher:
             self.release(fetch)
         return None
 
-    def _join(self, request: ObjectRequest) -> SharedFetch | None:
+    def _acquire_without_reading(self, request: ObjectRequest) -> SharedFetch | None:
         """Acquire an object that is being fetched or is in RAM. Return None if it needs a new read."""
         fetch = self._joinable.get(request.id)
         if fetch is None:
             cached = self._tiers.local.borrow(request.id)
             if cached is None:
                 return None
+            # This fetch is not joinable, because other restores can borrow the object themselves.
             fetch = SharedFetch(request.id, asyncio.get_running_loop().create_future())
             fetch.future.set_result(FetchedObject(cached, TierKind.RAM))
         fetch.users += 1
         return fetch
 
     def _start(self, request: ObjectRequest, gate: ByteGate) -> SharedFetch:
+        """Start and acquire a new fetch, which takes over the bytes that the caller has reserved for it in `gate`."""
         read = HedgedRead(self._shared_reads, request, self._tiers.candidates(request))
         # An error in this task reaches the restores that await it, which fall back to prefill.
         task = asyncio.create_task(read.run(), name=f"fetch {request.metadata.hash[:12]}")
@@ -267,14 +202,15 @@ class ObjectFetcher:
             del self._joinable[fetch.id]
 
     def _free(self, fetch: SharedFetch) -> None:
+        """Give back the object and the reserved bytes of a fetch that has ended and has no users."""
         result = _result_or_none(fetch.future)
         if isinstance(result, FetchedObject):
             result.cached.release()
         if fetch.gate is not None:
             fetch.gate.release(fetch.reserved_bytes)
-            self._count_bytes()
+            self._update_bytes_metric()
 
-    def _count_bytes(self) -> None:
+    def _update_bytes_metric(self) -> None:
         self._counts.fetch_bytes = sum(gate.used for gate in self._gates.values())
 
 

@@ -1,25 +1,17 @@
-"""Runs one restore plan: fetches stored KV cache chunks and loads them into the engine in prompt order.
+"""Runs one restore: fetches stored KV cache chunks and loads them into the engine in prompt order.
 
-A `RestorePlan` lists one request's chunks, and for each the layer groups to load. `manager` passes it to
-`ChunkRestorer.restore` on the event loop. Fetches run as far ahead as the memory limit allows, so they overlap with the
-copies to the device, and a few of those copies overlap each other:
+A "plan" in this module is a `RestorePlan`, not the router's plan. It lists one request's chunks, and for each the layer
+groups to load. `manager` passes it to `ChunkRestorer.restore` on the event loop. Fetches run as far ahead as a memory
+limit allows, so they overlap with the copies to the device, and a few of those copies overlap each other:
 
-    SSD, peers, S3 ──── _ReadAhead ────▶ RAM ──── _Loader ────▶ device
-                     chunks 5 to 12            chunks 1 to 4
+    SSD, peers, S3 ──── ReadAhead ────▶ RAM ──── _Loader ────▶ device
+                     chunks 5 to 12           chunks 1 to 4
 
-The main loop is in `ChunkRestorer._run`. The plan ends at the last loaded chunk if an object cannot be fetched, if the
-caller stops it, or if `_Deadline` finds that prefill has become the better choice.
+Plans compete for bandwidth, so each enters a `RestoreQueue`, in which only the plan with the least remaining time may
+start fetches. The SSD, peers and S3 each have a queue. A plan uses that of the farthest one that it reads from.
 
-What the neighbouring modules contribute:
-
-    ObjectFetcher  Starts or joins the fetches of a chunk's objects (`acquire`), and keeps those objects in RAM until
-                   `release`. Each fetch ends in a `FetchedObject` or a `FetchFailure`.
-    FetchEstimate  Predicts the time of the fetches that a plan has not started. Its `farthest` is the last of SSD,
-                   peers and S3 that the plan reads from, and selects the plan's queue and memory limit.
-    RestoreQueue   Lets only one plan start fetches, the one with the least remaining time. A `QueuedRestore` is a
-                   plan's entry in it. `is_in_time` predicts whether the plan, with its wait, will still beat prefill.
-    RestoreBudget  Computes two time limits: whether the rest is worth restoring, and whether the source has stalled.
-    Arrived        A number of bytes received (`size`), and the time at which the latest came (`at`).
+The main loop is in `ChunkRestorer._run`. A plan ends early, at the last loaded chunk, if an object cannot be fetched,
+if the caller stops it, or if its `RestoreDeadline` finds that prefill has become the better choice.
 """
 
 from __future__ import annotations
@@ -40,41 +32,37 @@ from segue_worker.engines.base import ChunkLoad, KVConnector
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
 from segue_worker.kv_transfer.restore.budget import RestoreBudget, resumable_positions
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
-from segue_worker.kv_transfer.restore.fetcher import FetchEstimate, ObjectFetcher, SharedFetch
-from segue_worker.kv_transfer.restore.queue import QueuedRestore, RestoreQueue
-from segue_worker.kv_transfer.tiers.base import Arrived, TierKind
-from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, FetchFailure, SharedReads
+from segue_worker.kv_transfer.restore.deadline import RestoreDeadline
+from segue_worker.kv_transfer.restore.estimate import FetchEstimate
+from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher
+from segue_worker.kv_transfer.restore.queue import QueuedRestore
+from segue_worker.kv_transfer.restore.read_ahead import ReadAhead
+from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, FetchFailure
+from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
-_RECHECK_INTERVAL_S = 0.25
-"""A restore that is waiting compares itself with prefill this often, because the tiers' estimates change."""
 _SKIPPED = "prefill is predicted to be faster"
 _TOO_SLOW = "the restore fell behind prefill"
 _OUTCOME_LABELS = {_SKIPPED: "skipped", _TOO_SLOW: "too_slow"}
-"""Metric labels by an outcome's detail. Both are UNAVAILABLE, but an operator must tell them from an outage."""
+"""The metric labels of two outcomes, by their `detail`. Both end as UNAVAILABLE, but neither is an outage."""
 
 
 class _PlannedObjects(NamedTuple):
     """The objects that a plan needs.
 
     Attributes:
-        by_chunk: The objects of each chunk, up to the first chunk whose catalog entry is malformed.
+        chunks: The plan's chunks before the first one whose catalog entry is malformed.
+        requests: The objects of each of these chunks.
         error: The fault in that entry, or None if all are valid.
     """
 
-    by_chunk: list[list[ObjectRequest]]
+    chunks: list[ChunkLoad]
+    requests: list[list[ObjectRequest]]
     error: IdentityError | None
 
 
-class _Acquired(NamedTuple):
-    """An object that a plan needs, and the fetch that delivers it."""
-
-    request: ObjectRequest
-    fetch: SharedFetch
-
-
 class ChunkRestorer:
-    """The `Restorer` for real tiers. It runs any number of plans concurrently.
+    """Runs any number of plans concurrently on the worker's tiers.
 
     Args:
         engine: Copies objects from RAM to the device.
@@ -105,7 +93,7 @@ class ChunkRestorer:
         self._fetcher = ObjectFetcher(tiers, reads)
         self._closing = asyncio.Event()
         self._active = 0  # The number of running plans.
-        self._plans_started = 0
+        self._plans_started = 0  # Lets a plan tell whether another has started since it did.
         self._idle = asyncio.Event()
         self._idle.set()
 
@@ -146,13 +134,15 @@ class ChunkRestorer:
         plan_number = self._plans_started
         started_alone = self._active == 1
 
+        # A malformed catalog entry shortens the plan. The chunks before it are still restored.
+        chunks, requests, invalid_entry = _plan_objects(plan, self._layout)
+
         # Take a place in the queue, unless prefill is predicted to be faster.
-        requests, invalid_entry = _plan_objects(plan, self._layout)
-        chunks = plan.chunks[: len(requests)]
         estimate = FetchEstimate(self._tiers, requests)
         queued = QueuedRestore(estimate, [chunk.entry.chunk.hash for chunk in chunks], started, prefetch=plan.prefetch)
         queue = self._fetcher.queues[estimate.farthest]
-        deadline = self._make_deadline(plan, requests, estimate, queued, started)  # Sets the limit in `queued`.
+        deadline = self._make_deadline(plan, requests, estimate, queued, started)
+        queued.max_remaining_ms = deadline.initial_limit_ms
         queue.add(queued)
         if not queue.is_in_time(queued):
             queue.discard(queued)
@@ -163,7 +153,7 @@ class ChunkRestorer:
         bytes_by_tier: Counter[Tier] = Counter()
         report = partial(self._report_loaded, plan, on_loaded)
         async with (
-            _ReadAhead(self._fetcher, requests, estimate.farthest, queued, stops=(stop, self._closing)) as read_ahead,
+            ReadAhead(self._fetcher, requests, estimate.farthest, queued, stops=(stop, self._closing)) as read_ahead,
             _Loader(partial(self._load, plan), report, limit=self._settings.concurrent_loads) as loader,
         ):
             for chunk in chunks:
@@ -174,10 +164,11 @@ class ChunkRestorer:
                     return RestoreOutcome(RestoreEnd.UNAVAILABLE, position, _TOO_SLOW)
                 if isinstance(objects, FetchFailure):
                     return RestoreOutcome(objects.reason, position, objects.detail)
-                loader.start(chunk, objects, release=read_ahead.take_chunk())
+                release_chunk = read_ahead.take_chunk()
+                loader.start(chunk, objects, release=release_chunk)
                 bytes_by_tier[_slowest_tier(objects)] += sum(fetched.cached.size for fetched in objects)
                 position = chunk.entry.chunk.end
-                deadline.note_loaded(position)
+                deadline.note_progress(position)
         if invalid_entry is not None:
             return RestoreOutcome(RestoreEnd.GONE, position, f"invalid catalog entry: {invalid_entry}")
 
@@ -197,15 +188,15 @@ class ChunkRestorer:
         estimate: FetchEstimate,
         queued: QueuedRestore,
         started: float,
-    ) -> _Deadline:
+    ) -> RestoreDeadline:
         total_bytes = sum(request.size for chunk_requests in requests for request in chunk_requests)
-        predicted_ms = 0.0
+        predicted_ms = 0.0  # A tier that has never been read has only an assumed speed, which is not relied on.
         if estimate.is_measured:
             # Even the first restore in the queue shares the link with the fetches that others have started.
             # If those are as large as this plan, it takes twice as long as it would alone.
             shared_bytes = total_bytes + self._fetcher.reserved_bytes(estimate.farthest)
             predicted_ms = queued.remaining_ms * shared_bytes / max(1, total_bytes)
-        return _Deadline(
+        return RestoreDeadline(
             plan,
             budget=RestoreBudget(plan, predicted_ms, self._costs.prefill(), self._settings),
             resumable=resumable_positions(plan, self._layout),
@@ -241,17 +232,23 @@ def _slowest_tier(objects: Sequence[FetchedObject]) -> Tier:
 
 
 def _plan_objects(plan: RestorePlan, layout: Layout) -> _PlannedObjects:
-    by_chunk: list[list[ObjectRequest]] = []
+    chunks: list[ChunkLoad] = []
+    requests: list[list[ObjectRequest]] = []
     for chunk in plan.chunks:
         try:
-            by_chunk.append([_object_request(plan, chunk, layout, part.group) for part in chunk.ranges])
+            chunk_requests = [_object_request(plan, chunk, layout, part.group) for part in chunk.ranges]
         except IdentityError as error:
-            return _PlannedObjects(by_chunk, error)
-    return _PlannedObjects(by_chunk, error=None)
+            return _PlannedObjects(chunks, requests, error)
+        chunks.append(chunk)
+        requests.append(chunk_requests)
+    return _PlannedObjects(chunks, requests, error=None)
 
 
 def _object_request(plan: RestorePlan, load: ChunkLoad, layout: Layout, group: str) -> ObjectRequest:
-    """Describe one object and its remote copies. The offer has a receipt for S3's copy, and a replica for a peer's."""
+    """Describe one object and its remote copies.
+
+    In the chunk's catalog entry, a receipt records an upload to S3, and a replica names a worker that has a copy.
+    """
     chunk = load.entry.chunk
     return ObjectRequest(
         ObjectMetadata(plan.fingerprint, chunk.parent, chunk.hash, plan.owner, group, chunk.start, chunk.end),
@@ -260,73 +257,6 @@ def _object_request(plan: RestorePlan, load: ChunkLoad, layout: Layout, group: s
         s3_content_id=next((receipt.content_id for receipt in chunk.receipts if receipt.group == group), ""),
         holders=tuple(replica.worker for replica in load.entry.replicas if replica.group == group),
     )
-
-
-class _Deadline:
-    """Applies the two limits of a `RestoreBudget` to a running plan, as its progress and the tiers' speeds change.
-
-    Args:
-        plan: The running plan.
-        budget: The plan's limits.
-        resumable: The chunk ends from which prefill could resume.
-        queue: The queue in which the plan waits for other restores.
-        queued: The plan's entry in that queue, whose `max_remaining_ms` this object keeps up to date.
-        total_bytes: The size of all the plan's objects.
-        started: The plan's start, in seconds on the monotonic clock.
-    """
-
-    def __init__(
-        self,
-        plan: RestorePlan,
-        *,
-        budget: RestoreBudget,
-        resumable: frozenset[int],
-        queue: RestoreQueue,
-        queued: QueuedRestore,
-        total_bytes: int,
-        started: float,
-    ) -> None:
-        self._budget = budget
-        self._resumable = resumable
-        self._queue = queue
-        self._queued = queued
-        self._total_bytes = total_bytes
-        self._started = started
-        self._spent_s = plan.spent_ms / 1e3  # The time that the request's earlier plans have used without progress.
-        self._resume_at = plan.start  # Where prefill would resume if the plan ended now.
-        self._max_wait_ms = budget.max_remaining_ms(plan.start, elapsed_ms=0.0)
-        queued.max_remaining_ms = self._max_wait_ms
-
-    def note_loaded(self, position: int) -> None:
-        """Record that the chunks up to a token position have been handed to the loader."""
-        if position in self._resumable:
-            self._resume_at = position
-
-    def remaining_s(self, arrived: Arrived) -> float:
-        """Return how much longer the plan may wait for its next chunk, given all the bytes that it has received."""
-        now = time.monotonic()
-        queued = self._queued
-        queued.count_wait(now)
-
-        # The first limit: is the rest still worth restoring? The queue's predictions can stay too low, so the actual
-        # wait in the queue is limited as well, to the time that the whole plan was allowed at its start.
-        elapsed_ms = (now - self._started) * 1e3
-        queued.max_remaining_ms = self._budget.max_remaining_ms(self._resume_at, elapsed_ms)
-        is_exhausted = self._budget.is_exhausted(elapsed_ms, in_time=self._queue.is_in_time(queued))
-        if is_exhausted or queued.waited_s * 1e3 > self._max_wait_ms:
-            return 0.0
-
-        # The second limit: has the source stalled? Its clock includes the time that earlier plans have wasted, and
-        # excludes the wait in the queue. A plan that started at 10 s, after 1 s was wasted, and has since waited for
-        # 3 s is thus timed from 12 s. The end of a wait counts as progress, since no bytes could arrive during it.
-        stall_clock_start = self._started - self._spent_s + queued.waited_s
-        last_progress = max(arrived.at, queued.waited_until_s)
-        limit_ms = self._budget.limit_ms(
-            self._resume_at,
-            arrived_fraction=arrived.size / max(1, self._total_bytes),
-            arrived_ms=(last_progress - stall_clock_start) * 1e3,
-        )
-        return stall_clock_start + limit_ms / 1e3 - now
 
 
 class _Loader:
@@ -350,9 +280,9 @@ class _Loader:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, *exc_info: object) -> None:
+    async def __aexit__(self, error_type: type[BaseException] | None, *exc_info: object) -> None:
         try:
-            if kind is None:
+            if error_type is None:
                 await self._wait_until_at_most(0)
         finally:
             for task in self._tasks:
@@ -382,130 +312,3 @@ class _Loader:
         while len(self._tasks) > count:
             await self._tasks[0]
             self._tasks.popleft()
-
-
-class _ReadAhead:
-    """Fetches a plan's chunks ahead of their use. Leaving the context releases everything that it still holds.
-
-    A background task acquires the chunks in order. The consumer calls `wait_for_chunk` for the oldest of them, the
-    current chunk, and then `take_chunk` to become responsible for its release.
-
-    Args:
-        fetcher: The worker's shared fetcher.
-        requests: The objects of each chunk, in prompt order.
-        farthest: The farthest kind of source that the plan reads from.
-        queued: The plan's place in the queue of that kind, which it leaves once its last fetch has started.
-        stops: Events that end the restore.
-    """
-
-    def __init__(
-        self,
-        fetcher: ObjectFetcher,
-        requests: Sequence[Sequence[ObjectRequest]],
-        farthest: TierKind,
-        queued: QueuedRestore,
-        stops: Sequence[asyncio.Event],
-    ) -> None:
-        self._fetcher = fetcher
-        self._requests = requests
-        self._farthest = farthest
-        self._queued = queued
-        self._queue = fetcher.queues[farthest]
-        self._stops = stops
-        # The chunks that are acquired and not yet taken. The first is the current chunk.
-        self._held: deque[list[_Acquired]] = deque()
-        # Signals the consumer once for each chunk that has been added to `_held`, or whose acquisition has raised.
-        self._chunk_ready = asyncio.Semaphore(0)
-        self._taken = Arrived()  # The bytes of the chunks that have been taken.
-
-    async def __aenter__(self) -> Self:
-        self._acquire_task = asyncio.create_task(self._acquire_all(), name="restore read-ahead")
-        self._acquire_task.add_done_callback(lambda _: self._queue.discard(self._queued))
-        self._stop_tasks = [asyncio.create_task(stop.wait(), name="restore stop") for stop in self._stops]
-        return self
-
-    async def __aexit__(self, *exc_info: object) -> None:
-        tasks = [self._acquire_task, *self._stop_tasks]
-        for task in tasks:
-            task.cancel()
-        try:
-            await asyncio.gather(*tasks, return_exceptions=True)
-        finally:
-            while self._held:
-                self._release(self._held.popleft())
-
-    async def wait_for_chunk(self, deadline: _Deadline) -> list[FetchedObject] | FetchFailure:
-        """Wait for the current chunk's objects. A stop event ends the wait with a STOPPED failure.
-
-        Raises:
-            TimeoutError: If the objects do not arrive in time. Objects that are already there are always returned.
-        """
-        collect = asyncio.create_task(self._collect(), name="restore chunk")
-        try:
-            tasks = [collect, *self._stop_tasks]
-            # Summing the progress of all fetches is costly, and most chunks arrive before that is needed.
-            left_s = deadline.remaining_s(self._taken)
-            while True:
-                timeout_s = min(left_s, _RECHECK_INTERVAL_S)
-                done, _ = await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-                if done:
-                    break
-                left_s = deadline.remaining_s(self._progress())
-                if left_s <= 0:
-                    break
-            result = collect.result() if collect.done() else None  # None means that the time has run out.
-        finally:
-            collect.cancel()
-
-        if any(stop.is_set() for stop in self._stops):
-            return FetchFailure(RestoreEnd.STOPPED)
-        if result is None:
-            raise TimeoutError
-        return result
-
-    def take_chunk(self) -> Callable[[], None]:
-        """Move on to the next chunk, and return the function that frees the current one's objects."""
-        chunk = self._held.popleft()
-        self._taken = Arrived(self._taken.size + sum(request.size for request, _ in chunk), time.monotonic())
-        return partial(self._release, chunk)
-
-    def _progress(self) -> Arrived:
-        """Return all bytes that have arrived for the plan, including parts of objects."""
-        parts = [self._taken]
-        for chunk in self._held:
-            for request, fetch in chunk:
-                if fetch.read is None:  # The object was in RAM.
-                    parts.append(Arrived(request.size))
-                else:
-                    parts.append(fetch.read.progress)
-        return Arrived(size=sum(part.size for part in parts), at=max(part.at for part in parts))
-
-    def _release(self, chunk: Sequence[_Acquired]) -> None:
-        for _, fetch in chunk:
-            self._fetcher.release(fetch)
-
-    async def _acquire_all(self) -> None:
-        for requests in self._requests:
-            if any(stop.is_set() for stop in self._stops):
-                return
-            try:
-                fetches = await self._fetcher.acquire(requests, self._farthest, self._queued)
-                self._held.append([_Acquired(*pair) for pair in zip(requests, fetches, strict=True)])
-                self._queued.note_chunk_started()  # The plan's remaining time shrinks, which can change the order.
-                self._queue.reorder()
-            finally:
-                self._chunk_ready.release()
-            await asyncio.sleep(0)  # A long prompt must not stall the event loop.
-
-    async def _collect(self) -> list[FetchedObject] | FetchFailure:
-        """Wait until the current chunk has been acquired, and then for each of its objects."""
-        await self._chunk_ready.acquire()
-        if not self._held:
-            await self._acquire_task  # It has failed, so this raises its error.
-        objects: list[FetchedObject] = []
-        for request, fetch in self._held[0]:
-            result = await fetch.result(request)
-            if isinstance(result, FetchFailure):
-                return result
-            objects.append(result)
-        return objects

@@ -17,6 +17,7 @@ Reading from them:
 
 - `tier_set` opens all tiers and ranks them for each read.
 - `hedged_read` gets one object from the first source that delivers it. `hedging` decides when to try another.
+- `shared_reads` has the threads, cooldowns and limits that all such reads share.
 - `verification` reads an object into RAM, and checks it there.
 
 To add a tier, implement `base.StorageTier` (or `base.Source` if it is read-only), add a `TierKind`, and add it to the

@@ -4,7 +4,7 @@ A `Source` can be read into the RAM tier, and a `StorageTier` can also be writte
 a peer is only a source. RAM is neither, because its objects are used where they lie.
 
     method     called by                                      on which thread
-    read_into  `verification.read_into_ram`, for a restore    A read thread of `hedged_read.SharedReads`
+    read_into  `verification.read_into_ram`, for a restore    A read thread of `shared_reads.SharedReads`
                or for an upload that RAM cannot supply
     reject     `read_into_ram`, after a failed check          The same thread
     put        SSD: `LocalCache.write_behind`                 An "ssd-write" thread
@@ -12,7 +12,7 @@ a peer is only a source. RAM is neither, because its objects are used where they
     remove     SSD: `LocalCache`, if the object was purged    The thread that wrote it
                or expired during its `put`
     close      `TierSet.aclose`, at shutdown                  A thread of asyncio's default executor
-    kind       `TierSet` and `hedged_read`, to rank sources   The event loop and the read threads
+    kind       `TierSet` and `SharedReads`, to rank sources   The event loop and the read threads
     meter      The same, and `read_into_ram`, to time a read  The event loop and the read threads
 
 Every implementation guarantees the following, which tests/services/worker/kv_transfer/tiers/test_conformance.py checks:

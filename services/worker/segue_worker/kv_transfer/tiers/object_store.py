@@ -2,7 +2,7 @@
 
 The checkpointer's threads write objects, and the threads of restores read them. Every call blocks, is thread-safe, and
 raises a `TierError` if it fails or times out. Reads deliver unchecked bytes, and the caller reports bad ones to
-`reject`. Each call is one `_Operation`, which can consist of several HTTP requests.
+`reject`. A call can consist of several HTTP requests, which share a deadline through an `_Operation`.
 
 Objects are read as parallel ranges. Each is written with one PUT, since stores bill every request, unless it is so
 large that one connection would hold up a drain. Reads and writes use separate thread pools, so that checkpoints cannot
@@ -83,41 +83,42 @@ class _Operation:
     def __init__(self, name: str, timeout_s: float, transfer: Transfer | None = None) -> None:
         self.name = name
         self.deadline = time.monotonic() + timeout_s
-        self.transfer = transfer or Transfer()  # Counts the bytes received. The caller sets it to cancel the call.
+        # This counts the bytes received. It is also an event, which the caller sets to cancel the call.
+        self.transfer = transfer or Transfer()
         self.sibling_failed = threading.Event()  # Set when one of the parallel requests has failed for good.
 
     @property
     def remaining_s(self) -> float:
         return max(0.0, self.deadline - time.monotonic())
 
-    def check(self) -> None:
+    def raise_if_ended(self) -> None:
         """Raise if the caller cancelled, a parallel request failed or the deadline passed."""
         if self.transfer.is_set() or self.sibling_failed.is_set():
             raise AbortedError(f"{self.name} was cancelled")
         if not self.remaining_s:
             raise TierTimeoutError(f"{self.name} timed out", remedy="check the store's load, or raise the timeout")
 
-    def run_parallel(self, executor: ThreadPoolExecutor, jobs: Sequence[Callable[[], T]]) -> list[T]:
-        """Run the jobs on this thread and on the executor. The first failure stops all and is raised."""
+    def run_parallel(self, executor: ThreadPoolExecutor, requests: Sequence[Callable[[], T]]) -> list[T]:
+        """Run the requests on this thread and on the executor. The first failure stops all and is raised."""
         results: dict[int, T] = {}
         errors: list[BaseException] = []
 
         def run(index: int) -> None:
             try:
-                results[index] = jobs[index]()
+                results[index] = requests[index]()
             except BaseException as error:
                 errors.append(error)
                 self.sibling_failed.set()
 
-        futures = {}  # By the job's index. The first job always runs on this thread.
-        with suppress(RuntimeError):  # The executor has been shut down, so all jobs will fail on this thread.
-            for index in range(1, len(jobs)):
+        futures = {}  # By the request's index. The first request always runs on this thread.
+        with suppress(RuntimeError):  # The executor has been shut down, so all will fail on this thread.
+            for index in range(1, len(requests)):
                 futures[index] = executor.submit(run, index)
 
-        # Every job must end, even after a failure, because the jobs share the caller's buffer. A job that is still
+        # Every request must end, even after a failure, because they all share the caller's buffer. One that is still
         # queued is withdrawn and runs here, so that other calls' stalled requests cannot hold this call up.
-        for index in range(len(jobs)):
-            runs_here = index not in futures or futures[index].cancel()  # `cancel` fails once a job has started.
+        for index in range(len(requests)):
+            runs_here = index not in futures or futures[index].cancel()  # `cancel` fails once it has started.
             if runs_here:
                 run(index)
         for future in futures.values():
@@ -126,7 +127,7 @@ class _Operation:
 
         if errors:
             raise errors[0]
-        return [results[index] for index in range(len(jobs))]
+        return [results[index] for index in range(len(requests))]
 
 
 class ObjectStoreTier:
@@ -134,8 +135,8 @@ class ObjectStoreTier:
 
     Args:
         config: The bucket and its credentials.
-        connections: Threads for the ranges of parallel reads. Each caller also reads one range itself.
-        part_threads: Threads for the parts of uploads. Each caller also sends one part itself.
+        connections: The number of threads for the ranges of parallel reads. Each caller also reads one range itself.
+        part_threads: The number of threads for the parts of uploads. Each caller also sends one part itself.
         range_bytes: Approximate size of each range of a parallel read, up to `MAX_RANGES` of them.
         max_put_bytes: Larger objects are written in parts.
         part_bytes: Size of those parts. S3 requires at least 5 MiB.
@@ -161,8 +162,8 @@ class ObjectStoreTier:
         self._range_bytes = range_bytes
         self._max_put_bytes = max_put_bytes
         self._part_bytes = part_bytes
-        self._check_timeout_s = 2 * stall_timeout_s
-        # The pool also keeps the connections of the callers' own threads.
+        self._bucket_check_timeout_s = 2 * stall_timeout_s
+        # The factor of 2 allows for the callers' own threads, which also send requests.
         self._client = S3Client(config, connections=2 * (connections + part_threads), timeout_s=stall_timeout_s)
         self._readers = ThreadPoolExecutor(connections, thread_name_prefix="s3-range")
         self._writers = ThreadPoolExecutor(part_threads, thread_name_prefix="s3-part")
@@ -176,9 +177,9 @@ class ObjectStoreTier:
         Raises:
             TierError: If a setting is wrong.
         """
-        operation = _Operation("check of the bucket", self._check_timeout_s)
+        operation = _Operation("check of the bucket", self._bucket_check_timeout_s)
         try:
-            self._request(operation, lambda: self._client.ensure_bucket(create=False))
+            self._with_retries(operation, lambda: self._client.ensure_bucket(create=False))
         except TierError as error:
             if isinstance(error.__cause__, StoreError) and not error.__cause__.is_outage:
                 raise
@@ -188,7 +189,7 @@ class ObjectStoreTier:
 
     def probe(self, timeout_s: float = 5.0) -> None:
         """Measure the latency by reading an object of one byte, which is written once per bucket."""
-        self._put(_PROBE_KEY, memoryview(bytes(1)), timeout_s)  # This also opens the connection.
+        self._ensure_stored(_PROBE_KEY, memoryview(bytes(1)), timeout_s)  # This also opens the connection.
         with self.meter.reading() as read:
             self._read(_PROBE_KEY, memoryview(bytearray(1)), _Operation(f"read of {_PROBE_KEY}", timeout_s))
             read.bytes = 1  # This marks the read as successful for the meter.
@@ -212,16 +213,20 @@ class ObjectStoreTier:
         return self._stat(key.text, timeout_s)
 
     def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
-        """Upload an object unless it exists. Raises `SizeMismatchError` if a wrong-sized one cannot be replaced."""
+        """Upload an object unless it exists. `parts` are its consecutive buffers, and unrelated to multipart uploads.
+
+        Raises:
+            SizeMismatchError: If an existing object of the wrong size cannot be replaced.
+        """
         body = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
-        stored = self._put(key.text, body, timeout_s)
+        stored = self._ensure_stored(key.text, body, timeout_s)
         if stored.created:
             self.counts.record_write(body.nbytes)
         return stored
 
     def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
         """Delete an object if it exists."""
-        self._request(_Operation(f"removal of {key.text}", timeout_s), lambda: self._client.remove(key.text))
+        self._with_retries(_Operation(f"removal of {key.text}", timeout_s), lambda: self._client.remove(key.text))
 
     def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
         """Empty an object that is corrupt in the bucket, so that it counts as lost. This reads it a second time."""
@@ -230,7 +235,7 @@ class ObjectStoreTier:
             operation = _Operation(f"emptying of {key.text}", _EMPTYING_TIMEOUT_S)
             try:
                 # The damage may have happened in transit, or another worker may have replaced the object by now.
-                stored_content_id = self._request(operation, lambda: self._content_id(key.text, operation))
+                stored_content_id = self._with_retries(operation, lambda: self._content_id(key.text, operation))
                 if stored_content_id == key.content_id:
                     return
                 self._write(key.text, memoryview(b""), operation, overwrite=True)
@@ -287,10 +292,10 @@ class ObjectStoreTier:
         bounds = [size * index // num_ranges for index in range(num_ranges + 1)]
 
         def read_with_retries(start: int, end: int) -> None:
-            self._request(operation, lambda: self._read_range(key, buffer, start, end, operation))
+            self._with_retries(operation, lambda: self._read_range(key, buffer, start, end, operation))
 
-        jobs = [partial(read_with_retries, start, end) for start, end in itertools.pairwise(bounds)]
-        operation.run_parallel(self._readers, jobs)
+        requests = [partial(read_with_retries, start, end) for start, end in itertools.pairwise(bounds)]
+        operation.run_parallel(self._readers, requests)
 
     def _read_range(self, key: str, buffer: memoryview, start: int, end: int, operation: _Operation) -> None:
         """Fill `buffer[start:end]` with the same range of the object, in one request."""
@@ -305,12 +310,14 @@ class ObjectStoreTier:
             _receive(download, buffer[start:end], operation)
 
     def _stat(self, key: str, timeout_s: float) -> StoredObject | None:
-        stat = self._request(_Operation(f"stat of {key}", timeout_s), lambda: self._client.stat(key))
+        stat = self._with_retries(_Operation(f"stat of {key}", timeout_s), lambda: self._client.stat(key))
         return None if stat is None else StoredObject(stat.size)
 
-    def _put(self, key: str, body: memoryview, timeout_s: float) -> StoredObject:
+    def _ensure_stored(self, key: str, body: memoryview, timeout_s: float) -> StoredObject:
+        """Write an object if its key is absent, or if the existing object has the wrong size."""
         operation = _Operation(f"write of {key}", timeout_s)
-        if self._write(key, body, operation, overwrite=False):
+        created = self._write(key, body, operation, overwrite=False)
+        if created:
             return StoredObject(len(body), created=True)
 
         # The key exists. Its object has the same bytes, unless it was left incomplete or emptied as corrupt.
@@ -328,39 +335,41 @@ class ObjectStoreTier:
     def _write(self, key: str, body: memoryview, operation: _Operation, *, overwrite: bool) -> bool:
         """Write an object. Return False if the key exists and `overwrite` is false."""
         if len(body) <= self._max_put_bytes:
-            return self._request(operation, lambda: self._client.put(key, body, overwrite=overwrite))
+            return self._with_retries(operation, lambda: self._client.put(key, body, overwrite=overwrite))
         return self._write_in_parts(key, body, operation, overwrite=overwrite)
 
     def _write_in_parts(self, key: str, body: memoryview, operation: _Operation, *, overwrite: bool) -> bool:
         # S3 tests the condition only after all parts are sent, so check first to avoid sending them in vain.
         if not overwrite and self._stat(key, operation.remaining_s) is not None:
             return False
-        upload = self._request(operation, lambda: self._client.create_upload(key))
+        upload = self._with_retries(operation, lambda: self._client.create_upload(key))
 
         def send_part(number: int, start: int) -> str:
             part = body[start : start + self._part_bytes]
-            return self._request(operation, lambda: self._client.upload_part(upload, number, part))
+            return self._with_retries(operation, lambda: self._client.upload_part(upload, number, part))
 
-        done = False
+        completed = False
         try:
             starts = range(0, len(body), self._part_bytes)
-            jobs = [partial(send_part, number, start) for number, start in enumerate(starts, start=1)]
-            etags = operation.run_parallel(self._writers, jobs)
-            done = self._request(operation, lambda: self._client.complete_upload(upload, etags, overwrite=overwrite))
+            requests = [partial(send_part, number, start) for number, start in enumerate(starts, start=1)]
+            etags = operation.run_parallel(self._writers, requests)
+            completed = self._with_retries(
+                operation, lambda: self._client.complete_upload(upload, etags, overwrite=overwrite)
+            )
         finally:
-            if not done:
+            if not completed:
                 cleanup = _Operation(f"abort of the upload of {key}", _ABORT_UPLOAD_TIMEOUT_S)
                 with suppress(TierError):  # The catalog's garbage collector removes abandoned uploads later.
-                    self._request(cleanup, lambda: self._client.abort_upload(upload))
-        return done
+                    self._with_retries(cleanup, lambda: self._client.abort_upload(upload))
+        return completed
 
-    def _request(self, operation: _Operation, send: Callable[[], T]) -> T:
+    def _with_retries(self, operation: _Operation, send: Callable[[], T]) -> T:
         """Make a request, retrying until it succeeds or the attempts or the time run out."""
         failures = 0
         while True:
             self._check_open()
             try:
-                return self._attempt(operation, send)
+                return self._send_once(operation, send)
             except (MissingObjectError, AbortedError):
                 raise
             except TierError as error:
@@ -373,8 +382,9 @@ class ObjectStoreTier:
                 self.counts.errors["retried"] += 1
             operation.transfer.wait(delay_s)  # Cancellation ends the wait early.
 
-    def _attempt(self, operation: _Operation, send: Callable[[], T]) -> T:
-        operation.check()
+    def _send_once(self, operation: _Operation, send: Callable[[], T]) -> T:
+        """Make a request within the operation's deadline, and translate the S3 client's errors into `TierError`."""
+        operation.raise_if_ended()
         try:
             with self._client.deadline(operation.deadline):
                 return send()
@@ -390,7 +400,7 @@ def _receive(download: Download, buffer: memoryview, operation: _Operation) -> N
     """Fill `buffer` with the next bytes of a response."""
     offset = 0
     while offset < len(buffer):
-        operation.check()
+        operation.raise_if_ended()
         count = download.read_into(buffer[offset : offset + _READ_BLOCK_BYTES])
         if not count:
             raise UnreachableError(f"{operation.name} was cut off", remedy="retry")

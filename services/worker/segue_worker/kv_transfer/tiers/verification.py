@@ -1,6 +1,6 @@
 """Reads a KV cache object from the SSD, a peer or S3 into the RAM tier, and verifies it there.
 
-`hedged_read` calls `read_into_ram` on its read threads, which is the only way for stored bytes to enter RAM.
+`shared_reads` calls `read_into_ram` on its read threads, which is the only way for stored bytes to enter RAM.
 
 The checks cover the header, the BLAKE3 hash of all bytes and the token ids. They run once, when the bytes enter RAM.
 Later readers compare only the token ids with their own prompt.

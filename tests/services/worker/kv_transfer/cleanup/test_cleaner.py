@@ -235,7 +235,7 @@ async def test_a_purge_is_pending_until_a_transfer_has_ended(start, start_worker
         "capture": ((worker.engine, "capture"), PENDING_REASON_IN_USE),
         "upload": ((worker.store, "put"), PENDING_REASON_IN_USE),
         "read": ((worker.ram, "_commit"), PENDING_REASON_IN_USE),
-        "write": ((DirectoryFiles, "publish"), PENDING_REASON_DISK),
+        "write": ((DirectoryFiles, "rename_into_place"), PENDING_REASON_DISK),
     }[step]
     entries = await (await start_worker("origin", ssd_bytes=0)).save(SECRET) if step == "read" else []
     with stalled(*blocked) as entered, patch.object(worker.engine, "settle_checkpoint"):
@@ -409,7 +409,7 @@ async def test_rules_that_only_a_refresh_has_read_are_confirmed(start):
 
 
 async def test_the_confirmation_is_renewed_without_any_announcement(start, catalog, monkeypatch):
-    monkeypatch.setattr(cleaner_module, "_REFRESH_INTERVAL_S", 0.01)
+    monkeypatch.setattr(cleaner_module, "_FULL_READ_INTERVAL_S", 0.01)
     await start()
     await until(lambda: catalog.metric("segue_catalog_rpc_seconds_count", method="ConfirmPurges", code="OK") > 3)
 

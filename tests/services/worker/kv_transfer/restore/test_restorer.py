@@ -14,10 +14,10 @@ from segue.continuation.objects import ObjectView
 from segue.protocol.messages import Tier
 from segue.supervision import run_to_completion
 from segue_worker.kv_transfer.base import RestoreEnd, RestoreOutcome
-from segue_worker.kv_transfer.restore import budget, restorer
+from segue_worker.kv_transfer.restore import budget, deadline, read_ahead, restorer
 from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher
 from segue_worker.kv_transfer.restore.queue import QueuedRestore
-from segue_worker.kv_transfer.tiers import hedged_read
+from segue_worker.kv_transfer.tiers import hedged_read, shared_reads
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.read_cost import ReadCost
 from tests.services.worker.kv_transfer.support.fake_engine import (
@@ -90,7 +90,7 @@ async def test_an_empty_plan_is_done(start_worker, stored):
     assert await worker.run(replace(worker.plan(stored), chunks=())) == (RestoreOutcome(*COMPLETE), [])
 
 
-@pytest.mark.parametrize("target", [(ObjectFetcher, "acquire"), (hedged_read, "read_into_ram")])
+@pytest.mark.parametrize("target", [(ObjectFetcher, "acquire"), (shared_reads, "read_into_ram")])
 async def test_an_unexpected_error_reaches_the_caller(start_worker, stored, target):
     worker = await start_worker()
     with patch.object(*target, side_effect=MemoryError), pytest.raises(MemoryError):
@@ -126,7 +126,7 @@ async def test_fetched_bytes_stay_within_the_limit_or_one_chunk(start_worker, st
     chunk_bytes = sum(receipt.size for receipt in stored[0].chunk.receipts)
     limit = int(chunk_bytes * limit_in_chunks)
     worker = await start_worker(restore=replace(RESTORE, fetch_bytes=limit))
-    with sampled(hedged_read.SharedReads, "submit", lambda: worker.counts.restore.fetch_bytes) as held_bytes:
+    with sampled(shared_reads.SharedReads, "submit", lambda: worker.counts.restore.fetch_bytes) as held_bytes:
         assert await asyncio.gather(*(worker.try_restore(stored) for _ in range(4))) == [COMPLETE] * 4
     assert 0 < max(held_bytes) <= max(chunk_bytes, limit)
 
@@ -186,8 +186,9 @@ async def test_the_wait_in_the_queue_does_not_count_as_a_stall(start_worker, sto
     limits = replace(RESTORE, fetch_bytes=1, slack_ms=1e6)
     worker = await start_worker(prefill_ms_per_token=10_000.0, restore=limits)
     clock = Mock(monotonic=Mock(return_value=0.0))
-    monkeypatch.setattr(restorer, "time", clock)
-    monkeypatch.setattr(restorer, "_RECHECK_INTERVAL_S", 0.001)
+    for module in (restorer, deadline, read_ahead):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(read_ahead, "_RECHECK_INTERVAL_S", 0.001)
     queue = worker.storage.restorer._fetcher.queues[TierKind.OBJECT]
     queue._clock = clock.monotonic
     ahead = QueuedRestore(Mock(predict_ms=lambda: 1.0), ["chunk"], now_s=0.0, prefetch=False)
@@ -259,10 +260,10 @@ async def test_a_failed_load_reaches_the_caller_and_no_later_chunk_is_reported(s
 @pytest.mark.parametrize("fault", LINK_FAULTS)
 async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, stored, s3_proxy, fault):
     worker = await start_worker(s3_proxy=s3_proxy, restore=replace(RESTORE, read_timeout_s=0.5))
-    shared_reads = worker.storage.restorer._fetcher._shared_reads
+    reads = worker.storage.restorer._fetcher._shared_reads
     break_link(s3_proxy, fault)
     # On a busy machine, the tier may report its first timeout only after the read has been abandoned.
-    while not shared_reads.in_cooldown(worker.store):
+    while not reads.in_cooldown(worker.store):
         assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
     await until(lambda: worker.counts.restore.fetch_bytes == worker.counts.restore.hedging == 0)
 
@@ -273,8 +274,9 @@ async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, sto
 
     s3_proxy.heal()
     s3_proxy.reset()
-    shared_reads.settings = RESTORE
-    with patch.object(hedged_read, "time", Mock(monotonic=lambda: time.monotonic() + RESTORE.cooldown_s)):
+    reads.settings = RESTORE
+    clock = Mock(monotonic=lambda: time.monotonic() + RESTORE.cooldown_s)
+    with patch.object(hedged_read, "time", clock), patch.object(shared_reads, "time", clock):
         await worker.restore(stored)
 
 
@@ -283,7 +285,7 @@ async def test_an_ssd_in_cooldown_is_read_only_for_objects_that_no_other_source_
     entries = await worker.save()
     entries[1] = replace(entries[1], chunk=replace(entries[1].chunk, receipts=()))
     worker.storage.restorer._fetcher._shared_reads.start_cooldown(worker.ssd)
-    with patch.object(hedged_read.SharedReads, "end_cooldown"):
+    with patch.object(shared_reads.SharedReads, "end_cooldown"):
         assert await worker.restore(entries) == [Tier.OBJECT, Tier.SSD, Tier.OBJECT, Tier.OBJECT, Tier.OBJECT]
 
 

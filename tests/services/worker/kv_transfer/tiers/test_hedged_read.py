@@ -14,12 +14,13 @@ from hypothesis import strategies as st
 
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.metrics import RestoreCounts
-from segue_worker.kv_transfer.tiers import hedged_read
+from segue_worker.kv_transfer.tiers import hedged_read, shared_reads
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.errors import AbortedError, MissingObjectError, UnreachableError
-from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead, SharedReads
+from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead
 from segue_worker.kv_transfer.tiers.local.ram import RamTier
 from segue_worker.kv_transfer.tiers.peer.client import Peer
+from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate
 from segue_worker.read_cost import CostMeter, ReadCost
 from tests.services.worker.kv_transfer.support.faults import corrupt
@@ -174,6 +175,7 @@ async def test_reads_share_the_hedge_limit_and_end_when_cancelled():
 async def test_a_time_limit_starts_with_its_read_and_grows_with_the_size(monkeypatch):
     clock = Mock(monotonic=Mock(return_value=time.monotonic()))
     monkeypatch.setattr(hedged_read, "time", clock)
+    monkeypatch.setattr(shared_reads, "time", clock)
     # Each read has 3 s, and 10 s for its size. It takes 12 s, so the last of them waits 48 s for the only thread.
     pool = make_pool(read_threads=1, read_timeout_s=3, min_read_bytes_per_s=REQUEST.size / 10)
     source = FakeSource(TierKind.OBJECT, "good")

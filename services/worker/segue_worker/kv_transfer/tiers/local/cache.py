@@ -1,8 +1,8 @@
 """The worker's RAM and SSD tiers, which depend on no other service.
 
 Objects enter RAM first, from the device or another tier. The checkpointer and restores then call `write_behind`, and
-background threads write the objects to the SSD. A slow or hung disk therefore delays nothing, but only misses objects.
-Neither tier is durable.
+background threads write the objects to the SSD. A slow or hung disk therefore delays no request. It only ends up with
+fewer objects. Neither tier is durable.
 
 A reader "borrows" an object in RAM, which protects it from eviction until the reader releases it.
 
@@ -43,7 +43,7 @@ ObjectId = tuple[str, str, str, str]
 _IO_TIMEOUT_S = 60.0
 _CLOSE_TIMEOUT_S = 3.0
 _WRITE_THREADS = 4
-_MAX_REMEMBERED_GAPS = 4_096
+_MAX_DROPPED_CHUNKS = 4_096
 
 
 class LocalCache:
@@ -53,7 +53,7 @@ class LocalCache:
         settings: Sizes of the tiers.
         memory: The engine's host memory.
         journal: Receives the changes to both tiers.
-        s3_meter: The cost of reading an evicted object from S3 again, which guides eviction.
+        s3_meter: The measured speed of S3. Eviction weighs the cost of reading an object again.
         counts: The metrics to update.
 
     Attributes:
@@ -81,7 +81,7 @@ class LocalCache:
         # Each write keeps its object in RAM. This is how many more bytes writes may hold before new ones are dropped.
         self._free_write_bytes = max(settings.write_buffer_bytes, settings.ram_bytes // 2)
         # The hashes of the chunks whose writes have been dropped since the disk last caught up.
-        self._gaps: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_GAPS)
+        self._dropped_chunks: LRUCache[str, None] = LRUCache(_MAX_DROPPED_CHUNKS)
 
         self.ssd = None if settings.ssd is None else self._open_ssd(settings.ssd, s3_meter)
         self._ssd_hung_at_startup = settings.ssd is not None and self.ssd is None
@@ -89,6 +89,7 @@ class LocalCache:
 
         # With `ram_bytes` 0, objects still pass through RAM, but restores and peers do not look for them there.
         self._caches_in_ram = settings.ram_bytes > 0
+        # An object that RAM has evicted would be read again from the SSD, or without one from S3.
         reload_meter = s3_meter if self.ssd is None else self.ssd.meter
         self.ram = RamTier(
             memory,
@@ -116,8 +117,9 @@ class LocalCache:
         except TierTimeoutError as error:
             log.error("running without the SSD tier until the next restart", error=str(error))
             return None
-        with DaemonExecutor(1, "ssd-probe") as thread:  # On a full or hung disk, the default cost estimate stays.
-            wait([thread.submit(ssd.probe)], STALL_S)
+        # Measure the disk's speed. If it is full or hangs, the default estimate stays.
+        with DaemonExecutor(1, "ssd-probe") as thread:
+            wait([thread.submit(ssd.probe)], timeout=STALL_S)
         return ssd
 
     def _on_ram_changed(self, key: ObjectKey, present: bool) -> None:
@@ -162,7 +164,10 @@ class LocalCache:
         return None
 
     def write_behind(self, cached: BorrowedObject) -> None:
-        """Queue an object for the SSD, unless it is there already or the disk is too far behind. This never blocks."""
+        """Queue an object for the SSD, unless it is there already or the disk is too far behind. This never blocks.
+
+        The write borrows the object for itself, so the caller may release `cached` at once.
+        """
         key = cached.key
         view = cached.view
         if self.ssd is None or self.ssd.find(key.fingerprint, key.owner, key.hash, key.group):
@@ -171,23 +176,24 @@ class LocalCache:
             if key in self._writes:
                 return
             if not self._writes:
-                self._gaps.clear()  # The disk has caught up. Write descendants again: another tier may fill the gaps.
+                # The disk has caught up. Descendants are written again, since another tier may have their parents.
+                self._dropped_chunks.clear()
 
-            follows_gap = view.metadata.parent in self._gaps
+            parent_was_dropped = view.metadata.parent in self._dropped_chunks
             disk_is_behind = self.ssd.stalled or cached.size > self._free_write_bytes
-            # Later chunks need this chunk's full-attention layers, but not its windows, so only the former leave a gap.
+            # Later chunks depend only on this chunk's full-attention groups, so only those mark it as dropped.
             is_full_attention = not view.group.window
-            if disk_is_behind or follows_gap:
+            if disk_is_behind or parent_was_dropped:
                 self.counts.ssd_writes_dropped += 1
                 if is_full_attention:
-                    self._gaps[key.hash] = None
+                    self._dropped_chunks[key.hash] = None
                 return
 
             borrowed = self.ram.borrow(key, is_use=False)
             if borrowed is None:
                 return  # `remove` has just taken it.
             if is_full_attention:
-                self._gaps.pop(key.hash, None)
+                self._dropped_chunks.pop(key.hash, None)
             write = self._writers.submit(self._write, self.ssd, borrowed)
             self._writes[key] = write
             self._free_write_bytes -= borrowed.size

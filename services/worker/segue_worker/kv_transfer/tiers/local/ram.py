@@ -8,7 +8,7 @@ commits it. Readers then borrow the object where it lies, and trust it: bytes ar
                                               └──────── borrow ────────┘
 
 The memory is larger than the tier's capacity. The surplus lets transfers go on while everything else is borrowed, and
-leaves holes for objects of unusual size. Objects beyond the capacity are evicted as soon as they are released.
+makes up for fragmentation. Objects beyond the capacity are evicted as soon as they are released.
 
 Each object lies in one extent, a contiguous range of the memory that `Extents` hands out. The free ranges are holes.
 An allocation can evict objects for two reasons:
@@ -16,7 +16,10 @@ An allocation can evict objects for two reasons:
 1. The tier would exceed its capacity. `CacheIndex` counts the bytes, and `EvictionOrder` picks the least valuable.
 2. No hole is large enough. `Extents` then picks the objects next to a hole, whatever their value.
 
-An object that is removed while it has readers disappears from lookups at once, and its extent is freed after the last.
+An object leaves in two steps, whether it is evicted or a caller removes it:
+
+1. It is taken out of the index and out of `_by_key`, so that lookups no longer find it (`_finish_removal`).
+2. Its bytes are freed (`_free_object`). That happens at once, or if it is borrowed, when its last reader releases it.
 """
 
 from __future__ import annotations
@@ -41,7 +44,8 @@ from segue_worker.read_cost import CostMeter, ReadCost
 # Borrowing moves no bytes, so there is nothing to measure.
 _BORROW_COST = ReadCost(latency_ms=0.05, bytes_per_ms=1e9, samples=1)
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=1.0, bytes_per_ms=500_000)
-# RAM holds few prompts, so an idle tenant's share must shrink within minutes (see `eviction`).
+# Eviction divides the tier among tenants, and an idle tenant's share halves in this time. RAM holds few prompts, so
+# that must take only minutes.
 _SHARE_HALF_LIFE_S = 600.0
 
 
@@ -82,11 +86,11 @@ class RamTier:
         self._index = CacheIndex(cap, self._order)
         # The sizes of objects that are larger than the whole capacity, by offset. They only pass through the tier.
         self._oversized: dict[int, int] = {}
-        self._by_key: dict[ObjectKey, _Object] = {}
-        self._by_offset: dict[int, _Object] = {}
+        self._by_key: dict[ObjectKey, _Object] = {}  # The objects that lookups find.
+        self._by_offset: dict[int, _Object] = {}  # Those, and the removed objects that are still borrowed.
         self._on_changed = on_changed
         self._lock = threading.Lock()
-        self._released = threading.Condition(self._lock)
+        self._space_available = threading.Condition(self._lock)  # Notified when bytes become free or evictable.
         self._closed = False
 
     @property
@@ -144,13 +148,13 @@ class RamTier:
         deadline = time.monotonic() + timeout_s
         with self._lock:
             while (offset := self._take_extent(size)) is None:
-                if not self._released.wait(deadline - time.monotonic()):
+                if not self._space_available.wait(deadline - time.monotonic()):
                     self.counts.errors["full"] += 1
                     raise TierFullError(
                         f"transfers leave no space for {size} bytes in {self._memory.nbytes} bytes of host memory",
                         remedy="raise the setting ram_bytes",
                     )
-            self._index.reserve(size)
+            self._index.reserve(size)  # The bytes count as used until the allocation is committed or cancelled.
             if size > self.cap:
                 self._oversized[offset] = size
         return Allocation(self, offset, self._memory[offset : offset + size])
@@ -161,13 +165,13 @@ class RamTier:
             stored = self._by_key.get(key)
             if stored is not None:
                 self._index.remove(stored.entry)
-                self._forget(stored)
+                self._finish_removal(stored)
 
     def close(self) -> None:
         """Refuse further allocations. Borrowed objects stay valid."""
         with self._lock:
             self._closed = True
-            self._released.notify_all()
+            self._space_available.notify_all()
 
     def _take_extent(self, size: int) -> int | None:
         """Evict objects until `size` contiguous bytes are free, and return their offset, or None if that fails."""
@@ -181,11 +185,12 @@ class RamTier:
 
         # No hole is large enough. Widening one evicts its neighbours however valuable they are, so first try to evict
         # only from the tenants that hold at least an equal share of the tier.
-        victims = self._extents.victims_for(size, partial(self._is_evictable, owners=self._order.large_tenants()))
-        if not victims:
-            victims = self._extents.victims_for(size, self._is_evictable)
-        for victim in victims:
-            self._evict(self._by_offset[victim])
+        large_tenants = self._order.large_tenants()
+        victim_offsets = self._extents.victims_for(size, partial(self._is_evictable, owners=large_tenants))
+        if not victim_offsets:
+            victim_offsets = self._extents.victims_for(size, self._is_evictable)
+        for victim_offset in victim_offsets:
+            self._evict(self._by_offset[victim_offset])
         return self._extents.take(size)
 
     def _is_evictable(self, offset: int, owners: set[str] | None = None) -> bool:
@@ -198,23 +203,23 @@ class RamTier:
     def _evict_down_to(self, limit: int) -> None:
         """Evict until at most `limit` bytes are used, not counting oversized objects, or until all are borrowed."""
         while self.used - sum(self._oversized.values()) > limit:
-            victim = self._index.pop_victim()
+            victim = self._index.pop_victim()  # This takes the least valuable entry out of the index.
             if victim is None:
                 return
-            self._forget(self._by_key[victim.key])
+            self._finish_removal(self._by_key[victim.key])
 
     def _evict(self, stored: _Object) -> None:
         self._index.evict(stored.entry)
-        self._forget(stored)
+        self._finish_removal(stored)
 
-    def _forget(self, stored: _Object) -> None:
-        """Finish the removal of an object that has left the index."""
+    def _finish_removal(self, stored: _Object) -> None:
+        """Hide an object that has left the index from lookups, and free it unless it is borrowed."""
         del self._by_key[stored.entry.key]
         self._on_changed(stored.entry.key, False)
         if not stored.entry.readers:
-            self._free(stored)
+            self._free_object(stored)
 
-    def _free(self, stored: _Object) -> None:
+    def _free_object(self, stored: _Object) -> None:
         del self._by_offset[stored.offset]
         self._index.free(stored.entry)
         self._free_extent(stored.offset)
@@ -222,7 +227,7 @@ class RamTier:
     def _free_extent(self, offset: int) -> None:
         self._oversized.pop(offset, None)
         self._extents.free(offset)
-        self._released.notify_all()
+        self._space_available.notify_all()
 
     def _borrow(self, stored: _Object, *, is_use: bool) -> BorrowedObject:
         self._index.borrow(stored.entry, is_use=is_use)
@@ -231,13 +236,14 @@ class RamTier:
     def _release(self, stored: _Object) -> None:
         entry = stored.entry
         with self._lock:
-            if self._index.release(entry):  # The object was removed while it was borrowed.
-                self._free(stored)
+            was_last_reader_of_removed = self._index.release(entry)
+            if was_last_reader_of_removed:
+                self._free_object(stored)
             elif not entry.readers:  # It is evictable again, and the tier may be above its capacity.
                 if entry.size > self.cap:
                     self._evict(stored)
                 self._evict_down_to(self.cap)
-                self._released.notify_all()
+                self._space_available.notify_all()
 
     def _commit(self, offset: int, key: ObjectKey, view: ObjectView) -> BorrowedObject:
         size = view.data.nbytes
@@ -254,7 +260,7 @@ class RamTier:
                 self._free_extent(offset)
             return self._borrow(stored, is_use=False)
 
-    def _discard(self, offset: int, size: int) -> None:
+    def _cancel_allocation(self, offset: int, size: int) -> None:
         with self._lock:
             self._index.unreserve(size)
             self._free_extent(offset)
@@ -285,7 +291,7 @@ class Allocation:
 
     def __exit__(self, *exc_info: object) -> None:
         if not self._committed:
-            self._tier._discard(self._offset, self._size)
+            self._tier._cancel_allocation(self._offset, self._size)
 
 
 class BorrowedObject:
@@ -300,7 +306,7 @@ class BorrowedObject:
         self.view = stored.view
         self._tier = tier
         self._stored = stored
-        self._released = threading.Lock()  # Used as an atomic flag, which only the first `release` acquires.
+        self._release_once = threading.Lock()  # Used as an atomic flag, which only the first `release` acquires.
 
     @property
     def size(self) -> int:
@@ -308,7 +314,7 @@ class BorrowedObject:
 
     def release(self) -> None:
         """Allow the tier to reuse the memory. Idempotent."""
-        if self._released.acquire(blocking=False):
+        if self._release_once.acquire(blocking=False):
             self._tier._release(self._stored)
 
     def __enter__(self) -> Self:

@@ -1,11 +1,14 @@
 """The peer tier: reads KV cache chunks from another worker's RAM or SSD through its `FetchChunk` RPC.
 
 `PeerClient` runs the gRPC calls on the event loop and shares channels among all peers. `Peer` is the blocking `Source`
-for one worker, which restore threads use like any other tier. The event loop only receives the pieces. The reading
-thread alone copies them into the buffer, so nothing writes to it once the read has ended.
+for one worker, which restore threads use like any other tier.
+
+The peer streams an object in pieces of at most 1 MiB, which must be contiguous and add up to the expected size. The
+event loop only receives them. The reading thread alone copies them into the buffer, so nothing writes to the buffer
+once the read has ended.
 
 Each request carries the peer's epoch, a number that changes on restart, so a new process at the same address refuses
-it. The response must consist of contiguous pieces of at most 1 MiB that add up to the expected size.
+it.
 
 The RPC has two other uses. `PeerClient.probe` asks for an object that does not exist, to measure the round trip.
 `PeerClient.request_verification` asks a peer to check an object that has arrived corrupt.
@@ -52,6 +55,7 @@ _METHOD = "/segue.v1.Worker/FetchChunk"
 _INITIAL_COST = ReadCost(latency_ms=2.0, bytes_per_ms=3_000_000)  # A link of 25 Gbit/s.
 _MAX_CONNECTIONS = 64
 _MAX_UNCOPIED_PIECES = 8
+"""The event loop stops receiving while about this many pieces of one read wait for the reading thread."""
 _VERIFY_TIMEOUT_S = 30.0
 _PROBE_KEY = ObjectKey(fingerprint="00" * 32, owner="00" * 16, hash="00" * 32, group="none", content_id="00" * 32)
 """An object that no worker has."""
@@ -90,13 +94,13 @@ class PeerClient:
 
     async def probe(self, peer: Peer, timeout_s: float = 2.0) -> None:
         """Measure the round-trip time by requesting a nonexistent object. May raise `TierError`."""
-        await self._request_nothing(peer, timeout_s)  # The first call also pays for the handshake.
+        await self._fetch_missing_object(peer, timeout_s)  # The first call also pays for the handshake.
         started = time.monotonic()  # uvloop's clock counts whole milliseconds, and the meter ignores a time of 0.
-        await self._request_nothing(peer, timeout_s)
+        await self._fetch_missing_object(peer, timeout_s)
         # A read of a single byte gives the meter a sample of latency alone.
         self.meter.observe(1, (time.monotonic() - started) * 1e3)
 
-    async def _request_nothing(self, peer: Peer, timeout_s: float) -> None:
+    async def _fetch_missing_object(self, peer: Peer, timeout_s: float) -> None:
         with suppress(MissingObjectError):
             async with self._call(peer, _PROBE_KEY, timeout_s) as call:
                 await call.read()
@@ -115,30 +119,30 @@ class PeerClient:
         operation = f"read of {key.text} from {peer.address}"
         deadline = time.monotonic() + timeout_s
         # The queue gets the bytes of each piece. Its last item is the finished future of `receive`.
-        arrived: SimpleQueue[bytes | Future[None]] = SimpleQueue()
+        inbox: SimpleQueue[bytes | Future[None]] = SimpleQueue()
         free_slots = asyncio.Semaphore(_MAX_UNCOPIED_PIECES)  # This bounds that queue.
 
         async def receive() -> None:
             async with self._call(peer, key, timeout_s) as call:
                 async for response in call:
-                    arrived.put(response)
+                    inbox.put(response)
                     await free_slots.acquire()
 
         self._check_open()
         receiving = asyncio.run_coroutine_threadsafe(receive(), self._loop)
-        receiving.add_done_callback(arrived.put)
+        receiving.add_done_callback(inbox.put)
         try:
             with transfer.on_cancel(receiving.cancel):
                 while True:
                     wait_s = min(self._silence_s, deadline - time.monotonic())
-                    response = arrived.get(timeout=max(0.0, wait_s))
+                    item = inbox.get(timeout=max(0.0, wait_s))
                     if transfer.is_set() or receiving.cancelled():
                         raise AbortedError(f"{operation} was cancelled")
-                    if not isinstance(response, bytes):
-                        return response.result()  # The call has ended. If it has failed, this raises its error.
+                    if not isinstance(item, bytes):
+                        return item.result()  # The call has ended. If it has failed, this raises its error.
                     self._loop.call_soon_threadsafe(free_slots.release)
-                    yield response
-        except Empty:
+                    yield item
+        except Empty:  # `inbox.get` has timed out.
             raise TierTimeoutError(f"{operation} timed out", remedy="check the peer and the network") from None
         finally:
             receiving.cancel()
@@ -163,7 +167,7 @@ class PeerClient:
         # Removing and adding the connection makes it the most recently used.
         connection = self._connections.pop(peer.address, None) or _Connection(self._open_channel(peer.address))
         self._connections[peer.address] = connection
-        call = connection.fetch_chunk(_request(peer, key, verify=verify), timeout=timeout_s)
+        call = connection.fetch_chunk(_build_request(peer, key, verify=verify), timeout=timeout_s)
         connection.active_calls += 1
         try:
             yield call
@@ -188,7 +192,7 @@ class PeerClient:
         message = f"{key.text} from {peer.address}: {error.details() or error.code().name}"
         match error.code():
             case grpc.StatusCode.NOT_FOUND:
-                if key is not _PROBE_KEY:
+                if key is not _PROBE_KEY:  # A probe expects this answer.
                     self.counts.errors["missing"] += 1
                 return MissingObjectError(message, remedy="try another tier")
             case grpc.StatusCode.FAILED_PRECONDITION:
@@ -260,7 +264,10 @@ class Peer:
         return key
 
     def _check_piece(self, response: bytes, key: ObjectKey, offset: int, size: int) -> tuple[ObjectKey, memoryview]:
-        """Return the key of the copy that the peer is sending, and the bytes that belong at `offset`."""
+        """Validate a piece. Return the key of the copy that the peer is sending, and the bytes that belong at `offset`.
+
+        The caller passes that key with the next piece, so that all pieces must come from the same copy.
+        """
         try:
             piece, data = decode_piece(response)
             if offset == 0 and key.content_id == ANY_CONTENT:  # The first piece decides which copy is read.
@@ -290,7 +297,7 @@ class Peer:
         self._client.request_verification(self, key)
 
 
-def _request(peer: Peer, key: ObjectKey, *, verify: bool) -> pb.FetchChunkRequest:
+def _build_request(peer: Peer, key: ObjectKey, *, verify: bool) -> pb.FetchChunkRequest:
     return pb.FetchChunkRequest(
         epoch=peer.epoch,
         fingerprint=key.fingerprint,

@@ -2,16 +2,18 @@
 
     <directory>/node         the volume id, a UUID that identifies this directory in the catalog
     <directory>/lock         locked with flock by the process that uses the directory
-    <directory>/purges       the purges that have been applied; see `erasure`
+    <directory>/purges       the last purge that has been applied for each owner (written by `erasure`)
     <directory>/tmp/         files being written; emptied at startup
     <directory>/quarantine/  the most recent corrupt files, kept for inspection
     <directory>/v1/...       the objects; each relative path is an object key
 
-A file is written in tmp/ and renamed into place, so a crash of the process leaves the complete file or none. Nothing is
-synced: a power loss may lose or damage recent files, which verification then rejects.
+A file is written in tmp/ and renamed into place, so a crash of the process leaves the complete file or none. Objects
+are not synced: a power loss may lose or damage recent ones, which verification then rejects.
 
-The object key is v1/MODEL/OWNER/CHUNK/GROUP/FILE, from the model's fingerprint, the owner, the chunk's hash, the layer
-group's name and the content id. System calls run inside `StallWatch.call`, so that another thread notices if they hang.
+An object's path is v1/FINGERPRINT/OWNER/CHUNK_HASH/LAYER_GROUP/CONTENT_ID.safetensors.
+
+System calls run inside `StallWatch.call`, so that another thread notices if they hang. Objects are read and written
+through `DirectFile`, which bypasses the kernel's page cache where it can.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from segue_worker.kv_transfer.tiers.ssd.stall_watch import StallWatch
 _MAX_CORRUPT_FILES = 16
 _RENAME_ATTEMPTS = 8
 _SCAN_THREADS = 4
-_SCAN_BATCH = 256
+_CHUNKS_PER_SCAN_BATCH = 256
 
 
 class ScannedFile(NamedTuple):
@@ -65,7 +67,7 @@ class DirectoryFiles:
         self.root = root
         self._watch = watch
         self._tmp = root / "tmp"
-        self._corrupt = root / "quarantine"
+        self._quarantine = root / "quarantine"
         self._lock_fd = -1  # No lock is held.
         try:
             with watch.call():
@@ -73,7 +75,7 @@ class DirectoryFiles:
                 self.volume_id = self._load_volume_id()
                 leftovers = list(self._tmp.iterdir())
             for leftover in leftovers:
-                self.discard(leftover)
+                self.delete_temporary(leftover)
         except OSError as error:
             self.close()
             raise DirectoryError(
@@ -83,7 +85,7 @@ class DirectoryFiles:
     def intact(self) -> bool:
         """Whether the lock, the UUID and the working folders are still in place."""
         with self._watch.call():
-            required = (self._tmp, self._corrupt, self.root / "node")
+            required = (self._tmp, self._quarantine, self.root / "node")
             return self._holds_lock() and all(map(os.path.exists, required))
 
     def recreate(self) -> None:
@@ -105,7 +107,7 @@ class DirectoryFiles:
             return False
 
     def _create_and_lock(self) -> None:
-        for folder in (self.root, self._tmp, self._corrupt):
+        for folder in (self.root, self._tmp, self._quarantine):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self._holds_lock():
             return
@@ -118,11 +120,14 @@ class DirectoryFiles:
                 f"chunk directory {self.root} is used by another process",
                 remedy="give each worker its own directory",
             ) from None
-        self.close()  # If the directory was deleted from outside, this releases the lock on the old file.
+        self._unlock()  # If the directory was deleted from outside, the old file is still locked.
         self._lock_fd = lock
 
     def close(self) -> None:
         """Release the directory lock. Idempotent."""
+        self._unlock()
+
+    def _unlock(self) -> None:
         lock = self._lock_fd
         self._lock_fd = -1
         if lock >= 0:
@@ -158,19 +163,20 @@ class DirectoryFiles:
         batches: deque[Future[list[ScannedFile]]] = deque()
         # After a reboot each object costs several reads from the disk, which threads overlap.
         with DaemonExecutor(_SCAN_THREADS, "ssd-scan") as threads:
-            for model in self._folders(f"{self.root}/{KEY_VERSION}"):
-                for owner in self._folders(model):
-                    chunks = self._folders(owner)
-                    for start in range(0, len(chunks), _SCAN_BATCH):
-                        batches.append(threads.submit(self._scan_chunks, chunks[start : start + _SCAN_BATCH]))
+            for model_folder in self._folders(f"{self.root}/{KEY_VERSION}"):
+                for owner_folder in self._folders(model_folder):
+                    chunk_folders = self._folders(owner_folder)
+                    for start in range(0, len(chunk_folders), _CHUNKS_PER_SCAN_BATCH):
+                        batch = chunk_folders[start : start + _CHUNKS_PER_SCAN_BATCH]
+                        batches.append(threads.submit(self._scan_chunks, batch))
             while batches:
                 files += batches.popleft().result()
         return files
 
-    def _scan_chunks(self, chunks: list[str]) -> list[ScannedFile]:
+    def _scan_chunks(self, chunk_folders: list[str]) -> list[ScannedFile]:
         files = []
-        for chunk in chunks:
-            for group_folder in self._folders(chunk):
+        for chunk_folder in chunk_folders:
+            for group_folder in self._folders(chunk_folder):
                 files += self._scan_group(group_folder)
         return files
 
@@ -180,19 +186,20 @@ class DirectoryFiles:
         files = []
         for file in self._list(folder):
             try:
+                # `ObjectKey` raises `IdentityError` unless the name is a valid content id followed by the suffix.
                 content_id = file.name.removesuffix(SUFFIX) if file.name.endswith(SUFFIX) else ""
-                key = ObjectKey(fingerprint, owner, chunk_hash, group, content_id)  # An empty or bad name raises.
+                key = ObjectKey(fingerprint, owner, chunk_hash, group, content_id)
                 with self._watch.call():
                     stat = file.stat()
             except (IdentityError, OSError):
-                self.set_aside(Path(file.path), "unknown")
+                self.move_to_quarantine(Path(file.path), "unknown")
             else:
                 used_at = max(stat.st_atime, stat.st_mtime)
                 files.append(ScannedFile(key, stat.st_size, used_at, written_at=stat.st_mtime))
         return files
 
     def _folders(self, parent: str) -> list[str]:
-        """Return a folder's subfolders in inode order, which is the fastest to read. Anything else is set aside."""
+        """Return the subfolders in inode order, which is the fastest to read. Other entries go to quarantine/."""
         folders = []
         for entry in sorted(self._list(parent), key=os.DirEntry.inode):
             with self._watch.call():  # Some file systems do not list the types of entries.
@@ -200,7 +207,7 @@ class DirectoryFiles:
             if is_folder:
                 folders.append(entry.path)
             else:
-                self.set_aside(Path(entry.path), "unknown")
+                self.move_to_quarantine(Path(entry.path), "unknown")
         return folders
 
     def _list(self, folder: str) -> list[os.DirEntry[str]]:
@@ -220,11 +227,11 @@ class DirectoryFiles:
                 for part in parts:
                     file.write(part.cast("B"))
         except BaseException:
-            self.discard(path)
+            self.delete_temporary(path)
             raise
         return path
 
-    def discard(self, temporary: Path) -> None:
+    def delete_temporary(self, temporary: Path) -> None:
         """Delete a temporary file. If that fails, the next startup does."""
         with self._watch.call(), suppress(OSError):
             temporary.unlink()
@@ -242,19 +249,21 @@ class DirectoryFiles:
                     if not attempts_left:
                         raise
 
-    def unlink(self, key: ObjectKey) -> None:
-        """Delete a file and any folders that become empty. May raise `OSError`."""
+    def delete_object(self, key: ObjectKey) -> None:
+        """Delete an object's file and any folders that become empty. May raise `OSError`."""
         path = self.path(key)
         with self._watch.call():
             path.unlink(missing_ok=True)
             self._prune(path.parent)
 
-    def set_aside(self, path: Path, reason: str) -> None:
+    def move_to_quarantine(self, path: Path, reason: str) -> None:
         """Move a file to quarantine/, which keeps only the newest few. If the move fails, delete the file."""
         with self._watch.call():
             try:
-                path.rename(self._corrupt / f"{reason}-{path.name}")
-                newest_first = sorted(self._corrupt.iterdir(), key=lambda file: file.stat().st_ctime_ns, reverse=True)
+                path.rename(self._quarantine / f"{reason}-{path.name}")
+                newest_first = sorted(
+                    self._quarantine.iterdir(), key=lambda file: file.stat().st_ctime_ns, reverse=True
+                )
                 for old in newest_first[_MAX_CORRUPT_FILES:]:
                     old.unlink(missing_ok=True)
             except OSError:

@@ -76,7 +76,10 @@ def test_an_allocation_waits_for_borrowers(ending: str) -> None:
     held = add(ram, CHUNK)
     with pytest.raises(TierFullError, match="ram_bytes"):
         ram.allocate(CHUNK, timeout_s=0)
-    with patch.object(ram._released, "wait", wraps=ram._released.wait) as wait, ThreadPoolExecutor(1) as executor:
+    with (
+        patch.object(ram._space_available, "wait", wraps=ram._space_available.wait) as wait,
+        ThreadPoolExecutor(1) as executor,
+    ):
         waiting = executor.submit(ram.allocate, CHUNK, timeout_s=NEVER_S)
         wait_until(lambda: wait.called)
         if ending == "release":

@@ -11,9 +11,9 @@ from segue.protocol.catalog_facts import Replica
 from segue.protocol.messages import Tier
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
-from segue_worker.kv_transfer.tiers.hedged_read import SharedReads
 from segue_worker.kv_transfer.tiers.peer.client import Peer, PeerClient
 from segue_worker.kv_transfer.tiers.peer.directory import PeerDirectory
+from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from tests.services.worker.kv_transfer.support.fake_engine import RESTORED_OBJECTS
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S
