@@ -8,6 +8,11 @@ tokens. Handlers read and write records through `TenantRecords`. The stored form
     the conversation, as one line of JSON
     the token ids, as little-endian uint32
 
+The conversation has the input items, and the fields of `TurnTokens` other than the ids. Here the prompt's text had 310
+characters, and the last 12 ids are the answer. `turn` is null if no ids are stored.
+
+    {"input": [...], "turn": {"digest": "9f2c...", "text_length": 310, "answer": 12}}
+
 Records outlive releases, so keys may be added but not changed.
 
 A record may be only as large as its number of tokens justifies. Rate limits count tokens, so without that bound a
@@ -32,7 +37,7 @@ from segue_ingress.errors import ApiError, abbreviate
 from segue_ingress.http.json_limits import measure_json
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Json
-from segue_ingress.limits import Reservation, offload
+from segue_ingress.limits import MemoryReservation, offload
 from segue_ingress.responses.items import ID_PREFIXES, output_text
 from segue_ingress.tenants import Tenant
 from segue_ingress.upstream.response_store import ResponseStoreClient
@@ -45,7 +50,7 @@ TOO_LARGE = (
 _RESPONSE_ID = re.compile(r"resp_[0-9a-f]{32}")
 _ITEM_ID = re.compile(r"[a-z]+_([0-9a-f]{32})[0-9a-f]+")
 _MAX_RECORD_BYTES = 8 << 20  # The limit of Catalog.PutResponse.
-# A record's JSON may take this much. Ordinary text needs about 5 bytes per token.
+# A record's JSON may take a base amount plus an amount for each token. Ordinary text needs about 5 bytes per token.
 _BASE_BYTES = 512 << 10
 _BYTES_PER_USED_TOKEN = 32
 
@@ -55,12 +60,18 @@ def new_response_id() -> str:
 
 
 def new_item_id(item_type: str, response_id: str) -> str:
-    """Return an id that contains the response's, so that an `item_reference` can be resolved without an index."""
+    """Return an id that contains the response's, so that an `item_reference` can be resolved without an index.
+
+    A message in `resp_<32 hex digits>` gets the id `msg_<the same 32 digits><16 random ones>`.
+    """
     return f"{ID_PREFIXES[item_type]}_{response_id.removeprefix('resp_')}{secrets.token_hex(8)}"
 
 
 def output_item_id(item_type: str, response_id: str, index: int) -> str:
-    """Return such an id for an item of the output. All readers of a background response derive the same id."""
+    """Like `new_item_id`, but with an output item's index in place of the random digits.
+
+    All readers of a background response thus derive the same id.
+    """
     return f"{ID_PREFIXES[item_type]}_{response_id.removeprefix('resp_')}{index:016x}"
 
 
@@ -72,7 +83,8 @@ def response_id_of(item_id: str) -> str | None:
 
 def is_running(response: Json) -> bool:
     """Return whether a stored response object is that of a background response whose result is not stored yet."""
-    return bool(response["status"] == "queued")  # The stored object changes only when the response ends.
+    # The stored object changes only when the response ends, so it says "queued" even while it is being generated.
+    return bool(response["status"] == "queued")
 
 
 @dataclass(frozen=True)
@@ -84,7 +96,8 @@ class Record:
         input: All items before the response's output, including those of earlier turns.
         turn: The token ids of the prompt and the output, with which the next turn's prompt begins. It is None if the
             ids cannot be reused, or are not known yet.
-        job: For a background response, everything that an ingress needs to generate it or to stream it again.
+        job: For a background response, everything that an ingress needs to generate it or to stream it again. It is
+            stored beside the three parts, and is unrelated to an engine's job.
     """
 
     response: Json
@@ -102,19 +115,23 @@ class Record:
 class TenantRecords:
     """Access to one tenant's responses, which may take `quota_bytes` in all.
 
+    Encoding and decoding go through `offload`, which runs them on a thread unless the request `is_small`.
+
     Attributes:
         owner: The tenant's owner id, under which they are stored.
-        memory: The request's share of the ingress's memory, to which the records that are read or written are added.
-            It is None if the caller has reserved their memory.
+        memory: Counts the bytes of the ingress's RAM that the request holds. Records that are read or written are added
+            to it, which raises `ApiError` (413 or 429) at a limit. It is None if the caller has already counted them.
     """
 
     store: ResponseStoreClient
     owner: str
     quota_bytes: int
-    memory: Reservation | None
+    memory: MemoryReservation | None
 
     @classmethod
-    def of(cls, api: ApiContext, tenant: Tenant, memory: Reservation | None = None, owner: str = "") -> TenantRecords:
+    def of(
+        cls, api: ApiContext, tenant: Tenant, memory: MemoryReservation | None = None, owner: str = ""
+    ) -> TenantRecords:
         """Return the tenant's records. `owner` defaults to the one that follows from its present salt."""
         return cls(api.response_store, owner or tenancy.owner(tenant.salt), quota_bytes(api, tenant), memory)
 
@@ -124,6 +141,7 @@ class TenantRecords:
         return self.memory is not None and self.memory.is_small
 
     def put_request(self, response_id: str, body: bytes, job: bytes = b"") -> PutResponseRequest:
+        """Build, but do not send, the catalog request that stores `body`, a result of `encode_record`."""
         request = PutResponseRequest(owner=self.owner, id=response_id, body=body, job=job, quota_bytes=self.quota_bytes)
         request.head_bytes = body.find(b"\n") + 1
         return request
@@ -132,8 +150,8 @@ class TenantRecords:
         """Raise `ApiError` (429) if the tenant has no space for another response."""
         await self.store.check_quota(self.owner, self.quota_bytes)
 
-    async def save(self, record: Record) -> str | None:
-        """Store a record. Return None on success, and otherwise the reason for the client."""
+    async def try_save(self, record: Record) -> str | None:
+        """Store a record, and return None. If it cannot be stored, return the reason for the client instead."""
         try:
             tokens = record.response["usage"]["total_tokens"]
             data = await offload(lambda: encode_record(record, tokens), inline=self.is_small)
@@ -163,8 +181,10 @@ class TenantRecords:
         """Read only the response object, even if the ingress's memory is full, or raise `ApiError` as `load` does."""
         head = (await self._get(response_id, None, head_only=True)).body
         if self.memory:
-            self.memory.add(2 * len(head), overdraw=True)
-            self.memory.add(await offload(lambda: measure_json(head).kept(), inline=self.is_small), overdraw=True)
+            # `overdraw` lets a poll exceed the tenant's share, which its running responses may have filled.
+            self.memory.add(2 * len(head), overdraw=True)  # gRPC keeps a copy.
+            parsed_head_bytes = await offload(lambda: measure_json(head).kept(), inline=self.is_small)
+            self.memory.add(parsed_head_bytes, overdraw=True)
         response: Json = await offload(lambda: json.loads(head), inline=self.is_small)
         return response
 
@@ -212,15 +232,15 @@ def encode_record(record: Record, tokens: int) -> bytes | None:
     max_json_bytes = _BASE_BYTES + _BYTES_PER_USED_TOKEN * tokens
     turn = record.turn
     response = record.response | {"output": [_without_logprobs(item) for item in record.response["output"]]}
-    conversation = {
-        "input": _without_old_reasoning(record.input, max_json_bytes // 2),
-        "turn": turn and {"digest": turn.digest.hex(), "text_length": turn.text_length, "answer": turn.answer_tokens},
-    }
+    turn_fields = None
+    if turn:
+        turn_fields = {"digest": turn.digest.hex(), "text_length": turn.text_length, "answer": turn.answer_tokens}
+    conversation = {"input": _without_old_reasoning(record.input, max_json_bytes // 2), "turn": turn_fields}
     json_lines = to_json(response) + b"\n" + to_json(conversation)
     if len(json_lines) > max_json_bytes:
         return None
     try:
-        measure_json(json_lines)  # `TenantRecords.load` applies the same limits.
+        measure_json(json_lines)  # It raises for JSON that `TenantRecords.load` would refuse to parse.
     except ApiError:
         return None
 
@@ -237,13 +257,19 @@ def parsed_bytes(body: bytes) -> int:
 
 def _decode(body: bytes, job: bytes) -> Record:
     head, conversation, packed_ids = body.split(b"\n", 2)
-    # This is not the parser of requests, because a schema at that parser's nesting limit is one level deeper here.
+    # The parser for request bodies limits the nesting depth, and a schema at that limit is one level deeper here.
+    # Records are therefore parsed with `json.loads`.
     response = json.loads(head)
     fields = json.loads(conversation)
-    turn = fields["turn"]
-    if turn:
-        ids = TokenIds.from_bytes(packed_ids)
-        turn = TurnTokens(bytes.fromhex(turn["digest"]), turn["text_length"], ids, turn["answer"])
+    turn_fields = fields["turn"]
+    turn = None
+    if turn_fields:
+        turn = TurnTokens(
+            digest=bytes.fromhex(turn_fields["digest"]),
+            text_length=turn_fields["text_length"],
+            ids=TokenIds.from_bytes(packed_ids),
+            answer_tokens=turn_fields["answer"],
+        )
     return Record(response, fields["input"], turn, BackgroundJob.FromString(job) if job else None)
 
 
@@ -260,13 +286,14 @@ def _without_old_reasoning(items: list[Json], max_bytes: int) -> list[Json]:
     The limit is far more than the prompt can hold, so this affects only reasoning that the chat template leaves out.
     """
     newest_first: list[Json] = []
+    bytes_left = max_bytes
     for item in reversed(items):
         if item["type"] == "reasoning":
             item = {key: value for key, value in item.items() if key != "encrypted_content"}  # It repeats `content`.
             size = len(to_json([item["content"], item["summary"]]))
-            if size > max_bytes:
+            if size > bytes_left:
                 newest_first.append(item | {"content": [], "summary": []})
                 continue
-            max_bytes -= size
+            bytes_left -= size
         newest_first.append(item)
     return newest_first[::-1]

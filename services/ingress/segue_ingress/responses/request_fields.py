@@ -3,10 +3,12 @@
 `routes` parses a `ResponsesBody`, and calls `to_request` once it has assembled the conversation (`History`) from the
 request's input and from stored responses. The annotations and checks come from `http.fields` and `http.omissions`:
 
-- `Metadata` is accepted and has no effect. `Ignored` and undeclared fields are named as ignored in a response header.
-- `unsupported` refuses a field with a 400, unless its value asks for nothing.
-- Media that Segue cannot serve and hosted tools, which the provider would run, are omitted while parsing, and `kept`
-  returns the rest. `check_new_message` and `check_forced_call` refuse a request that depends on an omitted object.
+- A field of the type `Metadata` accepts any value and has no effect. Fields of the type `Ignored`, and undeclared ones,
+  have none either, but a response header names them as ignored.
+- `unsupported(reason, *neutral)` refuses a field with a 400, unless its value is empty or one of the `neutral` ones.
+- Media that Segue cannot serve, and hosted tools such as web search, are replaced with an `Omitted` while parsing.
+  `kept` returns the other entries of a list. The request is refused only if such media is in the new user message
+  (`check_new_message`), or if it demands a tool call and all of its tools are hosted (`check_forced_call`).
 
 The hints `text.verbosity` and `reasoning.context` are left undeclared, so that the response names them as ignored.
 Refusing them would lock out Codex, which sends them for each of its built-in model names.
@@ -59,8 +61,8 @@ _ECHOED_FIELDS = (
     "background", "instructions", "max_output_tokens", "max_tool_calls", "metadata", "parallel_tool_calls",
     "previous_response_id", "prompt_cache_key", "safety_identifier", "store", "top_logprobs", "truncation", "user",
 )  # fmt: skip
-_ECHOED_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0}
-_NO_HARMONY = "the Harmony format is not served"
+_SAMPLING_DEFAULTS = {"temperature": 1.0, "top_p": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0}
+_NO_HARMONY = "the Harmony format is not served"  # vLLM can exchange raw messages in this format of gpt-oss.
 # OpenAI's documented limits
 _MAX_METADATA_PAIRS = 16
 _MAX_METADATA_KEY = 64
@@ -216,24 +218,28 @@ class ResponsesBody(GenerationBody):
         return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else kept(self.input)
 
     def output_style(self, tools: ToolSet) -> OutputStyle:
+        """Return the options that determine how the answer is presented as output items."""
         return OutputStyle(
             targets=tools.targets,
             has_output=not self.prompt_cache_options.prewarm,
             has_reasoning=self.include_reasoning,
             summarizes_reasoning=self.reasoning.requested_summary is not None,
-            # Without a stored response, Vercel's AI SDK needs `encrypted_content` to send the reasoning back. It asks
-            # for that field only from models that it knows, so it gets the field without asking.
+            # Packed reasoning is a copy in the field `encrypted_content`. Without a stored response, Vercel's AI SDK
+            # needs it to send the reasoning back, but asks for it only from models that it knows.
             packs_reasoning=not self.store or _INCLUDE_PACKED_REASONING in self.include,
         )
 
     def constraint(self) -> tuple[str, Constraint | None]:
-        """Return the name of the field that constrains the output, and its constraint. This adds `text.format`."""
-        other_param, other = super().constraint()
+        """Return the name of the field that constrains the output, and its constraint.
+
+        That is either `text.format`, or one of the fields that chats have too. A request must not set both.
+        """
+        inherited_param, inherited = super().constraint()
         text_format = self.text.format
         if text_format.type == "text":
-            return other_param, other
-        if other is not None:
-            raise invalid(f"'{other_param}' has another output format; give only one", "text.format")
+            return inherited_param, inherited
+        if inherited is not None:
+            raise invalid(f"'{inherited_param}' has another output format; give only one", "text.format")
         if text_format.type == "json_object":
             return "text.format", ANY_OBJECT
         if text_format.schema_ is None:
@@ -276,7 +282,7 @@ class ResponsesBody(GenerationBody):
         if self.background and "priority" not in self.model_fields_set:
             priority = _BACKGROUND_PRIORITY
         return replace(
-            self.shared_request(conversation),
+            self.shared_request(conversation),  # It has the fields that chats have too, such as the sampling.
             input_param="input",
             priority=priority,
             max_tokens=0 if self.prompt_cache_options.prewarm else self.max_output_tokens,
@@ -287,18 +293,24 @@ class ResponsesBody(GenerationBody):
         )
 
     def echoed_fields(self, model: ServedModel) -> Json:
-        """Return the parameters that a response object repeats. Open Responses requires them all, even if null."""
-        defaults = _ECHOED_SAMPLING | dict(model.tokenizer.sampling_defaults)
-        # Each `model_dump` overwrites the defaults on the line before it with the values that the client has set.
+        """Return the parameters that a response object repeats.
+
+        The Open Responses specification requires them all, even if they are null.
+        """
+        defaults = _SAMPLING_DEFAULTS | dict(model.tokenizer.sampling_defaults)
+        sampling = {name: defaults[name] for name in _SAMPLING_DEFAULTS}
+        sampling |= self.model_dump(include=set(_SAMPLING_DEFAULTS), exclude_none=True)  # The client's values win.
+
+        # `exclude_none` leaves null fields out of the dump, so each field starts as None.
+        verbatim: Json = dict.fromkeys(_ECHOED_FIELDS)
+        verbatim |= self.model_dump(mode="json", include=set(_ECHOED_FIELDS), exclude_none=True, by_alias=True)
         return {
             "model": model.name,
-            **{name: defaults[name] for name in _ECHOED_SAMPLING},
-            **self.model_dump(include=set(_ECHOED_SAMPLING), exclude_none=True),
+            **sampling,
             "reasoning": {"effort": self.reasoning.effort, "summary": self.reasoning.requested_summary},
             "text": {"format": self.text.format.describe(), "verbosity": "medium"},
             "service_tier": "default",
             "tools": describe_tools(self.tools),
             "tool_choice": describe_choice(self.tool_choice),
-            **dict.fromkeys(_ECHOED_FIELDS),
-            **self.model_dump(mode="json", include=set(_ECHOED_FIELDS), exclude_none=True, by_alias=True),
+            **verbatim,
         }

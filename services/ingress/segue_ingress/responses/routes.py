@@ -2,6 +2,9 @@
 
 A response is stored as a `Record` with its whole conversation, so that a later request can continue it by its id.
 A request with `background` is only stored and started here. A `Reader` then streams it to any client that asks.
+
+Each handler gets the ingress's components (`api`) and one HTTP request with its response (`exchange`). It returns a
+`JsonResponse` to be sent, or None if it has already streamed its response through the `exchange`.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from segue_ingress.http.routes import HttpRoute
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Event, Finished, Json
 from segue_ingress.inference.generation import Generation, prepare
-from segue_ingress.inference.prompts import tokenize_input
+from segue_ingress.inference.prompts import Prompt, tokenize_input
 from segue_ingress.limits import offload
 from segue_ingress.responses.background import handlers as background
 from segue_ingress.responses.background.handlers import Reader, ResponsesContext
@@ -27,8 +30,8 @@ from segue_ingress.responses.request_fields import INCLUDE_LOGPROBS, ResponsesBo
 from segue_ingress.responses.truncation import fit_context
 from segue_ingress.tenants import Tenant
 
-_PAGE_SIZE = re.compile(r"[1-9][0-9]?|100")
-_SEQUENCE_NUMBER = re.compile(r"-1|[0-9]{1,18}")
+_VALID_PAGE_SIZE = re.compile(r"[1-9][0-9]?|100")
+_VALID_SEQUENCE_NUMBER = re.compile(r"-1|[0-9]{1,18}")
 
 
 async def create_response(api: ResponsesContext, exchange: Exchange) -> JsonResponse | None:
@@ -49,6 +52,12 @@ async def _deliver(result: JsonResponse | Reader | None) -> JsonResponse | None:
 
 
 async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | Reader | None:
+    """Handle POST /v1/responses.
+
+    Returns:
+        The JSON response if the request has no `stream`. Otherwise a `Reader` that has yet to stream a background
+        response, or None once any other response has been streamed.
+    """
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.read_json(ResponsesBody)
     records = TenantRecords.of(api, tenant, exchange.memory)
@@ -66,13 +75,14 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
         body = body.model_copy(update={"store": False})
         history, images = await _load_input(api, exchange, tenant, records, body, response_id)
 
-    # Tokenize it, and prepare the generation. With truncation, `fit_context` may call `prepare` for several shortened
-    # histories. It needs the model's tokenizer before the first such call, so the wait for the model comes first.
+    # Tokenize it. `prepare` does that and returns a `Generation` that is ready to run. With truncation, `fit_context`
+    # may call it for several shortened histories. It needs the model's tokenizer even before the first call, and unlike
+    # `prepare` it would not wait for a model that has neither workers nor a bundle.
     if body.truncation == "auto":
         await exchange.run_while_connected(api.wait_for_model(body.model, exchange))
     tokenize = partial(prepare, api, exchange, tenant, images=images)
-    fitted = await fit_context(api, exchange, body, history, tokenize=tokenize, prompt_of=lambda made: made.prompts[0])
-    generation = fitted.tokenized
+    fitted = await fit_context(api, exchange, body, history, tokenize=tokenize, prompt_of=_only_prompt)
+    generation: Generation = fitted.tokenized
     history = fitted.history
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
     response = new_response(response_id, parameters)
@@ -91,16 +101,22 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     # The client may continue on another replica as soon as it sees the end, so the response is stored first.
     if body.store:
         await images.renew()  # The stored response refers to them, so the catalog must go on keeping them.
-        not_stored_reason = await records.save(Record(builder.response, history.items, finished.turn_tokens))
+        not_stored_reason = await records.try_save(Record(builder.response, history.items, finished.turn_tokens))
     if not_stored_reason:
         builder.mark_not_stored(not_stored_reason)
-    return await _end(exchange, builder, stream=body.stream)
+    return await _finish_response(exchange, builder, stream=body.stream)
+
+
+def _only_prompt(generation: Generation) -> Prompt:
+    return generation.prompts[0]
 
 
 async def _load_input(
     api: ApiContext, exchange: Exchange, tenant: Tenant, records: TenantRecords, body: ResponsesBody, response_id: str
 ) -> tuple[History, ItemImages]:
     """Assemble the conversation and upload its images.
+
+    `ItemImages.resolve` also rewrites each image within `history.items`, as a reference or as a note of omission.
 
     Raises:
         ApiError: 429 if the response is to be stored and the quota is full, or its images fill it. Otherwise as
@@ -119,6 +135,8 @@ async def _load_input(
 async def _generate(
     exchange: Exchange, body: ResponsesBody, generation: Generation, builder: ResponseBuilder
 ) -> Finished:
+    """Run the generation, which fills `builder.response`. With `stream`, send all events except the final one."""
+
     def on_event(_choice: int, event: Event) -> None:
         for stream_event in builder.feed(event):
             if body.stream:
@@ -130,7 +148,8 @@ async def _generate(
     return finished
 
 
-async def _end(exchange: Exchange, builder: ResponseBuilder, *, stream: bool) -> JsonResponse | None:
+async def _finish_response(exchange: Exchange, builder: ResponseBuilder, *, stream: bool) -> JsonResponse | None:
+    """Return the whole response, or end its stream with the final event and `data: [DONE]`."""
     if not stream:
         return JsonResponse(builder.response)
     _send(exchange, builder.final_event())
@@ -167,6 +186,7 @@ async def retrieve_response(api: ResponsesContext, exchange: Exchange) -> JsonRe
 async def _retrieve(api: ResponsesContext, exchange: Exchange) -> JsonResponse | Reader:
     query = exchange.request.query_params
     response_id = exchange.request.path_params["response_id"]
+    # A poll asks for the current response object, not for a stream. It works even if the ingress's slots are all taken.
     polls = query.get("stream", "false").lower() in ("false", "0", "")
     records = TenantRecords.of(api, api.authenticate(exchange, polls=polls), exchange.memory)
     if INCLUDE_LOGPROBS in query.getlist("include[]") + query.getlist("include"):
@@ -178,7 +198,7 @@ async def _retrieve(api: ResponsesContext, exchange: Exchange) -> JsonResponse |
     if record.job is None:
         raise _refusal("stream", "only a background response can be streamed again")
     after = query.get("starting_after") or "-1"  # Events are numbered from 0.
-    if not _SEQUENCE_NUMBER.fullmatch(after):
+    if not _VALID_SEQUENCE_NUMBER.fullmatch(after):
         raise _invalid_query("starting_after", after, "the sequence number of an event")
     return await Reader.of(api, exchange, records, record, int(after))
 
@@ -200,7 +220,7 @@ async def list_input_items(api: ApiContext, exchange: Exchange) -> JsonResponse:
     after = query.get("after")
     if order not in ("asc", "desc"):
         raise _invalid_query("order", order, "asc or desc")
-    if not _PAGE_SIZE.fullmatch(limit):
+    if not _VALID_PAGE_SIZE.fullmatch(limit):
         raise _invalid_query("limit", limit, "a number from 1 to 100")
 
     items = record.input if order == "asc" else record.input[::-1]

@@ -5,6 +5,8 @@ is shown as a function with the single string parameter `input`.
 
 Hosted tools, which the provider would run, are replaced with an `Omitted` while parsing, and `kept` returns the other
 tools. A field of the type `Metadata` is accepted without effect, and `unsupported` refuses one with a 400.
+In an annotation, `OrOmitted` is the type of such an entry. The `describe_*` functions build the JSON in which a
+response repeats its request's tools.
 """
 
 from __future__ import annotations
@@ -33,12 +35,15 @@ _CUSTOM_PARAMETERS = {
     "additionalProperties": False,
 }
 _INPUT_OPENING = re.compile(r'\s*\{\s*"input"\s*:\s*"')
-# Whole characters of a JSON string: plain text, a short escape, a \u escape or a surrogate pair.
-# The repetition is not possessive, because before Python 3.11.5 that would also match part of an escape.
+# Whole characters of a JSON string. The repetition is not possessive, because before Python 3.11.5 that would also
+# match part of an escape.
 _STRING_CHARACTERS = re.compile(
-    r'(?:[^"\\]+|\\["\\/bfnrt]|\\u(?i:(?!d[89a-f])[0-9a-f]{4}|d[89ab][0-9a-f]{2}\\(?-i:u)d[c-f][0-9a-f]{2}))+'
+    r'(?:[^"\\]+'  # Plain text,
+    r'|\\["\\/bfnrt]'  # or a short escape,
+    r"|\\u(?i:(?!d[89a-f])[0-9a-f]{4}"  # or a \u escape that is not a surrogate,
+    r"|d[89ab][0-9a-f]{2}\\(?-i:u)d[c-f][0-9a-f]{2}))+"  # or a surrogate pair.
 )
-_MAX_PENDING_CHARACTERS = 64
+_MAX_PENDING_CHARACTERS = 64  # This is enough for an unfinished escape or `_INPUT_OPENING`.
 _REQUIRED_KEYS: dict[str, Json] = {
     "function": {"description": None, "parameters": None},
     "namespace": {"description": ""},
@@ -47,7 +52,10 @@ _REQUIRED_KEYS: dict[str, Json] = {
 
 
 class _CallableTool(Body):
-    """`defer_loading` is undeclared and so ignored: there is no tool search, and the model sees every tool."""
+    """The fields that function tools and custom tools share.
+
+    `defer_loading` is undeclared and so ignored: there is no tool search, and the model sees every tool.
+    """
 
     name: Name
     description: str | None = None
@@ -101,6 +109,7 @@ AnyTool = Annotated[OrOmitted | _ClientTool, omit_hosted_tools("function", "cust
 
 
 def _client_tools(tools: Iterable[AnyTool]) -> list[_ClientTool]:
+    """Return the tools that the client runs, which are all but the hosted ones."""
     return kept(tools)
 
 
@@ -187,7 +196,11 @@ def custom_arguments(text: str) -> str:
 
 
 def custom_input(arguments: str) -> str:
-    """Unwrap a custom tool's input, also from a single key of another name. Other arguments are returned whole."""
+    """Unwrap a custom tool's input, also from a single key of another name. Other arguments are returned whole.
+
+    >>> custom_input('{"input": "ls"}'), custom_input('{"command": "ls"}'), custom_input('{"a": 1, "b": 2}')
+    ('ls', 'ls', '{"a": 1, "b": 2}')
+    """
     try:
         parsed = parse_json(arguments)
     except ValueError:
@@ -233,5 +246,6 @@ class CustomInputStream:
             self._pieces.append(piece)
 
         # The rest is either a short unfinished escape or opening, or can never match, such as the closing quote.
+        # Cutting it loses nothing in the first case, and keeps it from growing in the second.
         self._pending = text[:_MAX_PENDING_CHARACTERS]
         return piece

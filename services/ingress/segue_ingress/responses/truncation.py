@@ -2,14 +2,15 @@
 
 `routes` passes every request through `fit_context`. The history is a list of items, such as messages, tool calls and
 tool outputs. A cut is an index into that list. The items before it are dropped, apart from a few that the model needs
-(`cut_history`).
+(`cut_history`). Here a turn begins at each user message, and also at each assistant item that follows a tool's output,
+so that a long tool loop can be cut too.
 
 Each new cut changes the start of the prompt, and so costs a full prefill. Dropping just enough would do that on every
-turn. The history is therefore divided, from its start, by grid lines that are a third of the context apart. A cut is
-allowed at the first turn after each line. The earliest allowed cut that fits is used, and it stays the same while the
-history grows:
+turn. The history is therefore divided, from its start, by grid lines that are a third of the free context apart. The
+free context is the part that instructions, tools and leading system items leave. A cut is allowed at the first turn
+after each line. The earliest allowed cut that fits is used, and it stays the same while the history grows:
 
-    grid            0           1           2           3           4        (thirds of the context)
+    grid            0           1           2           3           4        (thirds of the free context)
     turns           |A  |B    |C   |D   |E    |F  |G      |H  |I      |J
     allowed cuts    ^              ^          ^           ^           ^
 
@@ -81,9 +82,9 @@ async def fit_context(
     inline = exchange.memory.is_small
     tools = await offload(partial(body.tool_set, history), inline=inline)
 
-    async def tokenize_history(candidate: History) -> Fitted[T]:
-        request = await offload(partial(body.to_request, candidate, tools), inline=inline)
-        return Fitted(await tokenize(request), candidate, tools)
+    async def tokenize_history(kept_history: History) -> Fitted[T]:
+        request = await offload(partial(body.to_request, kept_history, tools), inline=inline)
+        return Fitted(await tokenize(request), kept_history, tools)
 
     if body.truncation != "auto":
         return await tokenize_history(history)
@@ -92,16 +93,20 @@ async def fit_context(
     model = await api.find_model(body.model, exchange)
     bytes_per_token = len(_TYPICAL_TEXT) / len(await model.tokenizer.encode(_TYPICAL_TEXT))
     preamble = await offload(partial(to_json, [body.instructions, tools.functions]), inline=inline)
-    capacity_bytes = model.max_context * bytes_per_token - len(preamble)
-    fixed_bytes = len(preamble) + await offload(partial(_leading_system_bytes, history.items), inline=inline)
+    system_bytes = await offload(partial(_leading_system_bytes, history.items), inline=inline)
+
+    fixed_bytes = len(preamble) + system_bytes
     answer_tokens = _tokens_for_answer(body, model.max_context, fixed_tokens=int(fixed_bytes / bytes_per_token))
+
+    # The leading system items are part of the history, so `allowed_cuts` subtracts them itself.
+    capacity_bytes = model.max_context * bytes_per_token - len(preamble)
     find_cuts = partial(allowed_cuts, history.items, capacity_bytes, bytes_per_token, model.tokenizer.image_rule)
     cuts = await offload(find_cuts, inline=inline)
 
     async def try_cut(cut: int) -> Fitted[T] | None:
         """Return None if the prompt is too long. The last cut need not leave any tokens for the answer."""
         is_last = cut == cuts[-1]
-        reserved_bytes = exchange.memory.size
+        memory_before_try = exchange.memory.size
         shorter = await offload(partial(cut_history, history, cut), inline=inline)
         try:
             fitted = await tokenize_history(shorter)
@@ -111,7 +116,7 @@ async def fit_context(
         else:
             if is_last or len(prompt_of(fitted.tokenized).ids) + answer_tokens <= model.max_context:
                 return fitted
-        exchange.memory.shrink_to(reserved_bytes)  # Give back the memory that this failed try has reserved.
+        exchange.memory.shrink_to(memory_before_try)  # The failed try's tokens no longer count as the request's RAM.
         return None
 
     return await _first_that_fits(cuts, try_cut)
@@ -119,13 +124,14 @@ async def fit_context(
 
 async def _first_that_fits(cuts: Sequence[int], try_cut: Callable[[int], Awaitable[Fitted[T] | None]]) -> Fitted[T]:
     """Return the result of the earliest cut that fits, by binary search."""
-    best = None
-    low = 0
+    best = await try_cut(cuts[0])  # This cut drops nothing, and most requests need no truncation.
+    if best is not None:
+        return best
+
+    low = 1
     high = len(cuts)
     while low < high:
-        # Most requests need no truncation, so the search begins with the first cut, which drops nothing.
-        is_first_try = low == 0
-        middle = 0 if is_first_try else (low + high) // 2
+        middle = (low + high) // 2
         fitted = await try_cut(cuts[middle])
         if fitted is None:
             low = middle + 1
@@ -139,8 +145,8 @@ async def _first_that_fits(cuts: Sequence[int], try_cut: Callable[[int], Awaitab
 def _tokens_for_answer(body: ResponsesBody, context: int, *, fixed_tokens: int) -> int:
     """Return the tokens that truncation keeps free. `fixed_tokens` estimates the part of the prompt that must stay."""
     if body.max_output_tokens:
-        return min(body.max_output_tokens, context // 4)  # A huge limit must not cost every turn.
-    # The answer gets a quarter of the rest. The minimum applies if the estimate is too high.
+        return min(body.max_output_tokens, context // 4)  # A huge limit must not push out the whole history.
+    # The answer gets a quarter of the rest, but at least 1/32 of the context in case `fixed_tokens` is too high.
     return max((context - fixed_tokens) // 4, context // 32)
 
 
@@ -163,24 +169,23 @@ def allowed_cuts(
     sizes = [_estimate_bytes(item, bytes_per_token, image_rule) for item in items]
     offsets = [0, *accumulate(sizes)]  # Item `i` begins at `offsets[i]`, and the last entry is the history's end.
     roles = [role_of(item) for item in items]
-    starts = _turn_starts(roles)
+    starts = [0, *_later_turn_starts(roles)]  # Turn `t` begins with item `starts[t]`.
 
     first_non_system = next((index for index, role in enumerate(roles) if role != "system"), 0)
     spacing = max(1, (capacity_bytes - offsets[first_non_system]) / _GRID_LINES_PER_CONTEXT)
     # Where each turn begins and where the last turn ends, in a unit in which the grid's lines are the whole numbers.
     # With [0, 0.3, 0.8, 1.2, 1.6], there are four turns, and the one at 1.2 is the first after line 1.
-    positions = [offsets[index] / spacing for index in (0, *starts, len(items))]
+    positions = [offsets[index] / spacing for index in (*starts, len(items))]
 
     cuts = {0}
-    for turn, start in enumerate(starts, 1):  # `starts` leaves out turn 0.
+    for turn in range(1, len(starts)):
         is_first_after_line = int(positions[turn - 1]) < int(positions[turn])
         # A turn that is longer than the spacing gets a cut before it too. Otherwise it could be kept only together
         # with the turns before it, with which it may not fit.
         is_long = positions[turn + 1] - positions[turn] >= 1
         if is_first_after_line or is_long:
-            cuts.add(start)
-    if starts:
-        cuts.add(starts[-1])  # As a last resort, only the last turn is kept.
+            cuts.add(starts[turn])
+    cuts.add(starts[-1])  # As a last resort, only the last turn is kept.
     return sorted(cuts)
 
 
@@ -194,7 +199,7 @@ def _estimate_bytes(item: Json, bytes_per_token: float, image_rule: ImageRule | 
     return len(text_of(item).encode()) + tokens * bytes_per_token
 
 
-def _turn_starts(roles: Sequence[str]) -> list[int]:
+def _later_turn_starts(roles: Sequence[str]) -> list[int]:
     """Return where each turn but the first begins: at a user's message, or at the next step of a tool loop."""
     non_system = [index for index, role in enumerate(roles) if role != "system"]
     starts = []
@@ -206,7 +211,10 @@ def _turn_starts(roles: Sequence[str]) -> list[int]:
 
 
 def cut_history(history: History, cut: int) -> History:
-    """Drop the items before `cut`, except leading system items, added tools, and the task of a running tool loop."""
+    """Drop the items before `cut`, except leading system items, items that define tools, and a tool loop's task.
+
+    The stored token ids (`History.turn`) are passed on. A prompt that no longer begins with their text ignores them.
+    """
     items = history.items
     roles = [role_of(item) for item in items]
 

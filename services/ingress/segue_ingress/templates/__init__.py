@@ -6,6 +6,7 @@
 2. `template_input` converts the conversation to the data that templates expect. `control_tokens` keeps a client's text
    from forging the template's tokens.
 3. `fallbacks` rewrites the messages that the template cannot render. `probes` has found those by trying the template.
+   `thinking_variables` and `tool_schemas` adapt the variables and the tools to it.
 4. `jinja` renders the result.
 
 `images` carries images through all of these steps.

@@ -23,6 +23,8 @@ from segue_ingress.templates.model_files import ModelFiles
 from segue_ingress.templates.output_schema import show_schema
 from segue_ingress.templates.probes import Probe
 from segue_ingress.templates.template_input import TemplateData, TemplateInput
+from segue_ingress.templates.thinking_variables import fit_variables, with_defaults
+from segue_ingress.templates.tool_schemas import plainer_tools
 
 __all__ = ["ChatTemplate", "FormatReason", "TemplateRenderError"]
 
@@ -123,7 +125,7 @@ class ChatTemplate:
             object_arguments=can.object_arguments,
             any_arguments=can.any_arguments,
         )
-        given = fallbacks.with_defaults(conversation.template_kwargs, self._default_variables)
+        given = with_defaults(conversation.template_kwargs, self._default_variables)
         shown = conversation.messages if given.get(SHOW_SCHEMA) is False else show_schema(conversation)
         messages = [convert.message(message) for message in shown]
         tools = [convert.tool(tool) for tool in conversation.tools]
@@ -135,7 +137,7 @@ class ChatTemplate:
 
         # Rewrite the parts that the template cannot render.
         if tools and not self._lists_tools:
-            messages = fallbacks.describe_tools(messages, tools, call_format)
+            messages = fallbacks.add_tool_prompt(messages, tools, call_format)
             tools = []
         messages = fallbacks.fit_messages(messages, can, call_format, has_images=has_images)
 
@@ -143,7 +145,7 @@ class ChatTemplate:
             self._render_fitted,
             tools=tools,
             add_generation_prompt=conversation.add_generation_prompt and not conversation.continue_final_message,
-            variables=fallbacks.fit_variables(variables, can),
+            variables=fit_variables(variables, can),
         )
         if has_images and can.image_roles:
             text = render_parts(render, messages, can.image_roles, self._image_marker)
@@ -168,7 +170,7 @@ class ChatTemplate:
 
         The versions must be tried, because each template fails on different valid schemas.
         """
-        for version in (tool, *fallbacks.plainer_tools(tool)):
+        for version in (tool, *plainer_tools(tool)):
             try:
                 self._tool_use.render([{"role": "user", "content": "?"}], tools=[version], add_generation_prompt=True)
             except TemplateRenderError:

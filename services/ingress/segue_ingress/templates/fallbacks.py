@@ -1,4 +1,4 @@
-"""Rewrite messages, tools and variables into a form that a chat template renders in full (docs/api/prompts.md).
+"""Rewrite messages into a form that a chat template renders in full (docs/api/prompts.md).
 
 Many templates reject or silently drop input that the APIs allow. `probes.Abilities` records which input a template can
 render, and `chat_template` calls this module for each request to rewrite the rest. For a template with no system role
@@ -9,26 +9,29 @@ and no tools, for example:
     assistant: calls weather()            assistant: <tool_call>{"name": "weather", ...}</tool_call>
     tool: Sunny.                          user: <tool_response>Sunny.</tool_response>
 
-The argument `can` is that record. Each of its flags says that the template renders one kind of input as it is.
+`fit_messages` lists the rewrites in order. Each runs only if the template needs it, except for `_pair_results`.
 
-Messages are dictionaries as transformers passes them to templates, with the client's strings already escaped. A result
-is a message of the role `tool`, and an image is one placeholder character within the content. A rewrite of a message
-depends only on its neighbours, so a growing conversation keeps its prefix, and thus its KV cache.
+Messages are dictionaries as transformers passes them to templates:
 
-Templates also disagree on the variable that controls reasoning. Some read a boolean thinking switch, such as
-`enable_thinking`, and others a `reasoning_effort`, one of the `EFFORTS` from "none" to "max". `with_defaults` and
-`fit_variables` handle these. `describe_tools` and `plainer_tools` handle the definitions of tools.
+    {"role": "assistant", "content": "", "reasoning": "...", "tool_calls": [{"id": "a", "function": {...}}]}
+    {"role": "tool", "content": "Sunny.", "tool_call_id": "a"}
+
+A message of the role `tool` is called a result. `content` is always a string, in which an image is one placeholder
+character. The keys `tool_calls` and `reasoning` are absent if they would be empty. Templates read the reasoning under
+different names, so a message repeats it under all `REASONING_KEYS`.
+
+A rewrite of a message depends only on its neighbours, so a growing conversation keeps its prefix, and thus its KV
+cache.
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import groupby, takewhile
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from segue.models.template_variables import EFFORTS, THINKING_SWITCHES
 from segue_ingress.conversation.formats import CallFormat, JsonArguments
 from segue_ingress.templates.images import PLACEHOLDER
 from segue_ingress.templates.probes import Abilities
@@ -48,10 +51,9 @@ You will then receive the results. If no function is needed, answer in plain tex
 _EMPTY = "(empty)"
 _NO_RESULT = "(no result)"
 _MOVED_IMAGE = "(image in the next message)"
-_JSON_TYPES = ("string", "integer", "number", "boolean", "array", "object")
 
 
-def describe_tools(messages: Messages, tools: Sequence[TemplateData], call_format: CallFormat) -> Messages:
+def add_tool_prompt(messages: Messages, tools: Sequence[TemplateData], call_format: CallFormat) -> Messages:
     """Begin the system message with the generic tool prompt, for a template that does not list tools.
 
     It comes first so that all users of one agent share that prefix, even if their system messages differ.
@@ -62,122 +64,54 @@ def describe_tools(messages: Messages, tools: Sequence[TemplateData], call_forma
     listing = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)
     prompt = {"role": "system", "content": _TOOL_PROMPT.format(tools=listing, example=example)}
     if messages and messages[0]["role"] == "system":
-        return [messages[0] | {"content": _join([prompt, messages[0]], "content")}, *messages[1:]]
+        return [messages[0] | {"content": _join_texts([prompt, messages[0]], "content")}, *messages[1:]]
     return [prompt, *messages]
 
 
-def fit_messages(messages: Messages, can: Abilities, call_format: CallFormat, *, has_images: bool) -> Messages:
+def fit_messages(messages: Messages, supports: Abilities, call_format: CallFormat, *, has_images: bool) -> Messages:
     """Apply the rewrites that a template needs. Calls that it cannot write become text in `call_format`."""
     messages = _pair_results(messages, numbered=call_format.numbered)
-    if not can.empty_messages:
+    if not supports.empty_messages:
         messages = _fill_empty(messages)
-    if can.system and not can.without_user:  # Without a system role, the system message becomes the user's below.
+    # Without a system role, `_inline_system` below makes a user message of the system message.
+    if supports.system and not supports.without_user:
         messages = _ensure_user(messages)
 
     # Calls and their results.
-    if not can.text_with_reasoning:
+    if not supports.text_with_reasoning:
         messages = _move_text_into_reasoning(messages)
-    if not can.text_before_calls:
-        messages = _split_text_from_calls(messages, text_takes_reasoning=can.reasoning_without_calls)
-    if not can.parallel_calls:
+    if not supports.text_before_calls:
+        messages = _split_text_from_calls(messages, text_takes_reasoning=supports.reasoning_without_calls)
+    if not supports.parallel_calls:
         messages = _interleave_calls(messages)
-    if not can.lone_results:  # A lone result follows no call. `can.results` is about results that do follow one.
-        messages = _inline_results(messages, keep_paired=can.results)
-    if not can.calls:
+    if not supports.lone_results:  # A lone result follows no call. Without `supports.results`, all are rewritten.
+        messages = _inline_results(messages, keep_paired=supports.results)
+    if not supports.calls:
         messages = [_inline_calls(message, call_format) for message in messages]
 
     # System messages and images.
-    if not can.system:
+    if not supports.system:
         messages = _inline_system(messages)
-    if not can.late_system:  # Any system message other than the very first message is late.
+    if not supports.late_system:  # Any system message other than the very first message is late.
         messages = _inline_late_system(messages)
     if has_images:
-        messages = _move_images(messages, {"system", "tool"} - can.image_roles)
+        messages = _move_images(messages, {"system", "tool"} - supports.image_roles)
 
     # The order of roles comes late, because the rewrites above add user and assistant messages.
-    if not can.assistant_first:
+    if not supports.assistant_first:
         messages = _begin_with_user(messages)
-    if not can.repeated_roles:
+    if not supports.repeated_roles:
         messages = _merge_repeated_roles(messages)
-    if not can.user_after_result:
+    if not supports.user_after_result:
         messages = _merge_user_into_result(messages)
 
     # Moving the reasoning makes the content a list, so it comes last. The other rewrites expect a string.
-    if not can.reasoning_field:
+    if not supports.reasoning_field:
         messages = [reasoning_as_part(message) for message in messages]
     return messages
 
 
-def with_defaults(variables: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the operator's variables, except for those that contradict the request on whether the model thinks.
-
-    If the request sets `enable_thinking: false`, for example, a default of `reasoning_effort: "high"` is left out.
-    """
-    stated = (_thinks(name, variables.get(name)) for name in (*THINKING_SWITCHES, "reasoning_effort"))
-    thinks = next((value for value in stated if value is not None), None)
-    if thinks is None:  # The request does not say.
-        return {**defaults, **variables}
-    kept = {name: value for name, value in defaults.items() if _thinks(name, value) in (None, thinks)}
-    return {**kept, **variables}
-
-
-def _thinks(name: str, value: object) -> bool | None:
-    """Return whether a variable turns reasoning on or off, or None if it does neither."""
-    if name == "reasoning_effort" and value is not None:
-        return value != "none"
-    return value if name in THINKING_SWITCHES and isinstance(value, bool) else None
-
-
-def fit_variables(variables: Mapping[str, Any], can: Abilities) -> dict[str, Any]:
-    """Translate the thinking switch and the reasoning effort into the variables and values that a template knows."""
-    fitted = dict(variables)
-    # This is True or False if one of the switches is set, and otherwise None.
-    thinks = next((fitted[name] for name in THINKING_SWITCHES if isinstance(fitted.get(name), bool)), None)
-
-    # Pass it under the name of the template's own switch. A template without a switch may take an effort instead.
-    if thinks is not None and can.thinking_switch:
-        fitted.setdefault(can.thinking_switch, thinks)
-    elif thinks is False and can.efforts:
-        fitted["reasoning_effort"] = "none"
-    elif thinks and "none" in can.efforts:
-        fitted.setdefault("reasoning_effort", "medium")
-
-    effort = fitted.get("reasoning_effort")
-    if effort in EFFORTS and effort not in can.efforts:
-        # Take the nearest effort that the template knows, other than "none", or keep this one if it knows no other.
-        # `min` returns the first of equals, so the list is in descending order to let the higher effort win a tie.
-        known = [name for name in reversed(can.efforts) if name != "none"] or [effort]
-        fitted["reasoning_effort"] = min(known, key=lambda name: abs(EFFORTS.index(name) - EFFORTS.index(effort)))
-    return fitted
-
-
-def plainer_tools(tool: TemplateData) -> list[TemplateData]:
-    """Return substitutes for a tool on which a template fails, the most faithful one first.
-
-    1. The same tool, with empty values for a missing description or list of parameters.
-    2. A tool whose parameters each have only one plain type. The real schema is appended to its description.
-    """
-    function = {"name": "", "description": ""} | tool["function"]
-    schema = {"type": "object", "properties": {}} | function.get("parameters", {})
-    properties = schema["properties"] if isinstance(schema["properties"], dict) else {}
-    required = schema["required"] if isinstance(schema.get("required"), list) else []
-    flat = {
-        "type": "object",
-        "properties": {name: {"type": _main_type(value), "description": ""} for name, value in properties.items()},
-        "required": [name for name in properties if name in required],
-    }
-    description = f"{function['description']} The arguments' JSON schema: {json.dumps(schema, ensure_ascii=False)}"
-    completed = function | {"parameters": schema}
-    flattened = function | {"description": description.lstrip(), "parameters": flat}
-    return [tool | {"function": completed}, tool | {"function": flattened}]
-
-
-def _main_type(schema: Any) -> str:
-    declared = schema.get("type") if isinstance(schema, dict) else None
-    return next((name for name in _JSON_TYPES if name in str(declared)), "string")
-
-
-class _Turn(NamedTuple):
+class _WithResults(NamedTuple):
     """A message, and the results of its calls by the index of the call."""
 
     message: TemplateData
@@ -187,11 +121,19 @@ class _Turn(NamedTuple):
 def _pair_results(messages: Messages, *, numbered: bool) -> Messages:
     """Follow each message's calls with their results in the same order, since most templates show no ids.
 
+    Results are matched by id. A call that is left over takes the next message if that is an unmatched result, and
+    otherwise gets an invented one:
+
+        assistant: calls a, b, c              assistant: calls a, b, c
+        tool (id b): Two.               ->    tool (id a): One.
+        tool (id x): One.                     tool (id b): Two.
+                                              tool (id c): (no result)
+
     `numbered` is for Kimi, whose template writes a call's id and never its name. Each id is then replaced by
     `functions.NAME:NUMBER`, with the calls numbered through the whole conversation.
     """
     paired: Messages = []
-    remaining = deque(_match_results_by_id(_join_split_calls(messages)))
+    remaining = deque(_match_results_by_id(_merge_split_calls(messages)))
     earlier_calls = 0
     while remaining:
         message, results = remaining.popleft()
@@ -216,35 +158,40 @@ def _pair_results(messages: Messages, *, numbered: bool) -> Messages:
         earlier_calls += len(calls)
 
         paired.append(message | {"tool_calls": calls})
-        if results or remaining:  # Calls that end the conversation get no invented results.
+        calls_end_conversation = not results and not remaining
+        if not calls_end_conversation:  # Such calls get no invented results.
             paired += result_messages
     return paired
 
 
-def _match_results_by_id(messages: Messages) -> list[_Turn]:
+def _match_results_by_id(messages: Messages) -> list[_WithResults]:
     """Attach each result to the latest message that has an unanswered call with its id. Other results stay in place."""
-    turns: list[_Turn] = []
-    unanswered: dict[str, deque[tuple[_Turn, int]]] = defaultdict(deque)  # By id: the turn and the call's index.
+    entries: list[_WithResults] = []
+    # For each id, the calls that have no result yet: the message's entry, and the call's index in that message.
+    unanswered: dict[str, deque[tuple[_WithResults, int]]] = defaultdict(deque)
     for message in messages:
         if message["role"] == "tool" and unanswered[message["tool_call_id"]]:
-            turn, index = unanswered[message["tool_call_id"]].popleft()
-            turn.results[index] = message
+            entry, index = unanswered[message["tool_call_id"]].popleft()
+            entry.results[index] = message
             continue
 
-        turn = _Turn(message, {})
-        turns.append(turn)
+        entry = _WithResults(message, {})
+        entries.append(entry)
         calls = message.get("tool_calls", ())
         for call in calls:  # Some clients use the same ids in every turn, so earlier calls with them are forgotten.
             unanswered[call["id"]] = deque()
         for index, call in enumerate(calls):
-            unanswered[call["id"]].append((turn, index))
-    return turns
+            unanswered[call["id"]].append((entry, index))
+    return entries
 
 
-def _join_split_calls(messages: Messages) -> Messages:
-    """Join the assistant messages that lie between a call and the next result."""
+def _merge_split_calls(messages: Messages) -> Messages:
+    """Merge a message that has calls with the assistant messages between it and the next result.
+
+    For example, `call a, text, call b, result` becomes `text with calls a and b, result`.
+    """
     joined: Messages = []
-    runs = _runs(messages)
+    runs = _runs_by_role(messages)
     for index, run in enumerate(runs):
         before_result = index + 1 < len(runs) and runs[index + 1][0]["role"] == "tool"
         first_call = next((i for i, message in enumerate(run) if "tool_calls" in message), None)
@@ -258,10 +205,15 @@ def _join_split_calls(messages: Messages) -> Messages:
 def _fill_empty(messages: Messages) -> Messages:
     """Drop empty system messages, and give other empty messages some text."""
     kept = [message for message in messages if message["content"] or message["role"] != "system"]
-    return [m if m["content"] or "tool_calls" in m else m | {"content": _EMPTY} for m in kept]
+    filled = []
+    for message in kept:
+        is_empty = not message["content"] and "tool_calls" not in message
+        filled.append(message | {"content": _EMPTY} if is_empty else message)
+    return filled
 
 
 def _ensure_user(messages: Messages) -> Messages:
+    """Add a user message if the conversation has none."""
     return messages if any(message["role"] == "user" for message in messages) else _begin_with_user(messages)
 
 
@@ -303,9 +255,9 @@ def _split_text_from_calls(messages: Messages, *, text_takes_reasoning: bool) ->
 
 
 def _interleave_calls(messages: Messages) -> Messages:
-    """Give each call its own turn, followed by its result."""
+    """Give each call its own message: `calls a and b, result, result` becomes `call a, result, call b, result`."""
     interleaved: Messages = []
-    later: deque[TemplateData] = deque()  # The turns of the calls that wait for the previous call's result.
+    later: deque[TemplateData] = deque()  # The messages of the calls that wait for the previous call's result.
     for message in messages:
         calls = message.get("tool_calls")
         if calls:
@@ -326,10 +278,10 @@ def _inline_results(messages: Messages, *, keep_paired: bool) -> Messages:
         if message["role"] != "tool":
             is_paired = keep_paired and "tool_calls" in message
         elif not is_paired:
-            # This temporary role tells `_merge_into_user` which messages to merge.
+            # This temporary role tells `_convert_to_user` which messages to convert.
             message = {"role": "inline", "content": f"<tool_response>\n{message['content']}\n</tool_response>"}
         marked.append(message)
-    return _merge_into_user(marked, "inline", "\n")
+    return _convert_to_user(marked, "inline", "\n")
 
 
 def _inline_calls(message: TemplateData, call_format: CallFormat) -> TemplateData:
@@ -343,7 +295,8 @@ def _inline_calls(message: TemplateData, call_format: CallFormat) -> TemplateDat
 
 
 def _inline_system(messages: Messages) -> Messages:
-    return _merge_into_user(messages, "system", "\n\n")
+    """Write all system messages into user turns."""
+    return _convert_to_user(messages, "system", "\n\n")
 
 
 def _inline_late_system(messages: Messages) -> Messages:
@@ -355,8 +308,8 @@ def _inline_late_system(messages: Messages) -> Messages:
 def _move_images(messages: Messages, roles: set[str]) -> Messages:
     """Show the images of `roles` in a user turn. It follows the last of adjacent results, which must stay together."""
     moved: Messages = []
-    for run in _runs(messages):
-        placeholders = "".join(PLACEHOLDER.findall(_join(run, "content"))) if run[0]["role"] in roles else ""
+    for run in _runs_by_role(messages):
+        placeholders = "".join(PLACEHOLDER.findall(_join_texts(run, "content"))) if run[0]["role"] in roles else ""
         if placeholders:
             run = [message | {"content": PLACEHOLDER.sub(_MOVED_IMAGE, message["content"])} for message in run]
             run.append({"role": "user", "content": placeholders})
@@ -365,8 +318,9 @@ def _move_images(messages: Messages, roles: set[str]) -> Messages:
 
 
 def _merge_repeated_roles(messages: Messages) -> Messages:
+    """Merge adjacent user messages, and adjacent assistant messages."""
     merged: Messages = []
-    for run in _runs(messages):
+    for run in _runs_by_role(messages):
         merged += [_merge(run)] if run[0]["role"] in ("user", "assistant") else run
     return merged
 
@@ -385,23 +339,26 @@ def _merge_user_into_result(messages: Messages) -> Messages:
     return [_merge(run) for run in runs]
 
 
-def _merge_into_user(messages: Messages, role: str, separator: str) -> Messages:
-    """Join messages of `role` with adjacent user messages, since many templates require alternating turns."""
+def _convert_to_user(messages: Messages, role: str, separator: str) -> Messages:
+    """Make user messages of the messages of `role`.
+
+    Adjacent user messages become part of the same message, since many templates require alternating turns.
+    """
     result: Messages = []
     for _, group in groupby(messages, key=lambda message: message["role"] in (role, "user")):
         run = list(group)
         if any(message["role"] == role for message in run):
-            run = [{"role": "user", "content": _join(run, "content", separator)}]
+            run = [{"role": "user", "content": _join_texts(run, "content", separator)}]
         result += run
     return result
 
 
 def _merge(run: Messages) -> TemplateData:
-    """Add the text, reasoning and calls of the other messages to the first."""
+    """Return one message with the role of the first, and the text, reasoning and calls of all."""
     if len(run) == 1:
         return run[0]
-    merged = run[0] | {"content": _join(run, "content")}
-    reasoning = _join(run, "reasoning")
+    merged = run[0] | {"content": _join_texts(run, "content")}
+    reasoning = _join_texts(run, "reasoning")
     if reasoning:
         merged |= dict.fromkeys(REASONING_KEYS, reasoning)
     calls = [call for message in run for call in message.get("tool_calls", ())]
@@ -410,11 +367,11 @@ def _merge(run: Messages) -> TemplateData:
     return merged
 
 
-def _join(messages: Messages, key: str, separator: str = "\n\n") -> str:
+def _join_texts(messages: Messages, key: str, separator: str = "\n\n") -> str:
     return separator.join(message[key] for message in messages if message.get(key))
 
 
-def _runs(messages: Messages) -> list[Messages]:
+def _runs_by_role(messages: Messages) -> list[Messages]:
     """Group adjacent messages that have the same role."""
     return [list(run) for _, run in groupby(messages, key=lambda message: message["role"])]
 

@@ -4,8 +4,9 @@ The Jinja options, filters and globals match those of transformers, so a convers
 was trained on. Templates are third-party code, so they run in a sandbox and receive only plain data. The sandbox
 limits neither time nor memory, so the ingress renders only in a child process (`tokenizing.tokenizer_process`).
 
-A client's strings arrive escaped: `MARK`, a lone surrogate, interrupts anything that could become a control token, and
-such a string is a `MarkedText` (`control_tokens`). The marks must survive rendering.
+A client's strings arrive escaped, so that they cannot forge a control token: `<|im_end|>` has become `<^|im_end|>`,
+where `^` stands for `MARK`, a lone surrogate. Such a string is a `MarkedText`, a subclass of `str` (`control_tokens`).
+The marks must survive rendering.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ class JinjaTemplate:
         today: The date that `strftime_now` formats, or None for the current time.
 
     Attributes:
-        needs_parts: Whether to pass the text of each message as a list of one part.
+        needs_parts: Whether to pass each message's content as `[{"type": "text", "text": ...}]` instead of a string.
+            `ChatTemplate` sets it after probing the template.
 
     Raises:
         InvalidTemplateError: If the source does not compile.
@@ -104,6 +106,7 @@ class JinjaTemplate:
             raise bad_request(message, param="chat_template_kwargs", code="invalid_value")
 
         try:
+            # transformers always defines `documents`. Unlike the server's variables, a client may replace it.
             return _join_bounded(self._template.generate({"documents": None, **variables, **server_variables}))
         except Exception as error:  # A template can raise anything when it meets data of an unexpected shape.
             # The message may quote escaped text, whose lone surrogates a response cannot carry.
@@ -214,6 +217,7 @@ class _Sandbox(ImmutableSandboxedEnvironment):
         _block_vars: Any = None,
         **kwargs: Any,
     ) -> Any:
+        # Jinja's compiled code passes `_loop_vars` and `_block_vars` for its own use. The function must not get them.
         if type(function) is Macro:
             return function(context.eval_ctx, *args, **kwargs)
         if type(function) is BuiltinMethodType or function is _Namespace:

@@ -3,8 +3,9 @@
 The tokenizer's child process calls `parse_model_files` once for each bundle that a worker has published.
 
 Only `tokenizer.json` is required. `tokenizer_config.json`, `chat_template.jinja`, `generation_config.json` and
-`config.json` are used if they exist. The worker may add two JSON files of its own: `OVERRIDES` has the operator's
-settings for chat, and `IMAGES` says whether and how the model takes images.
+`config.json` are used if they exist. The worker may add two JSON files of its own: `segue.json` (`OVERRIDES`) has
+the chat settings that the operator has given the worker, and `segue_images.json` (`IMAGES`) says whether and how the
+model takes images.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from segue.models.template_variables import SPECIAL_TOKENS
 GEMMA_TEMPLATE = Path(__file__).with_name("gemma3.jinja")
 _MAX_EOS_IDS = 256
 _MAX_IMAGE_TOKENS = 1 << 17
-_MAX_IMAGE_TEXT = 600  # The characters of a marker, or of the reason for having no rule.
+_MAX_IMAGE_TEXT = 600  # The length of the text that a template writes for an image, or of the reason for taking none.
 
 
 class _Range(NamedTuple):
@@ -76,13 +77,15 @@ class ModelFiles:
     tool_template: str | None = None
     """The template named `tool_use`, which some models have for conversations with tools."""
     sampling_defaults: Mapping[str, float] = field(default_factory=dict)
+    """The sampling parameters that `generation_config.json` sets."""
     tokenizer_digest: bytes = b""
+    """A hash of `tokenizer.json`."""
     template_date: date | None = None
     """The date that templates see, or None for the current one."""
     template_kwargs: Mapping[str, Any] = field(default_factory=dict)
     """The operator's defaults for the variables of templates."""
     tool_call_parser: str | None = None
-    """The operator's choice among the keys of `CALL_FORMATS` and `generic`, or None to detect the format."""
+    """The format of tool calls that the operator has chosen, such as "hermes" or "generic", or None to detect it."""
     images: ImageRule | TextOnly = _TEXT_ONLY_ENGINE
     """The template's marker for an image and its number of tokens, if the model takes images."""
 
@@ -195,7 +198,10 @@ def _parse_json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
 
 
 def _parse_overrides(files: Mapping[str, bytes]) -> dict[str, Any]:
-    """Return the workers' settings. A setting from a later release could change the prompt, so it is an error."""
+    """Return the operator's settings. An unknown one, from a later release, could change the prompt and is an error.
+
+    `aliases` is allowed but not used here. The ingress takes a model's aliases from the catalog's list of models.
+    """
     overrides = _parse_json(files, OVERRIDES)
     known = {"chat_template_date", "default_chat_template_kwargs", "tool_call_parser", "aliases"}
     unknown = overrides.keys() - known

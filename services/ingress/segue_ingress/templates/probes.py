@@ -3,6 +3,13 @@
 Templates declare neither, so `chat_template` probes each template once, when it is loaded. A probe renders a short
 conversation in which every message has a unique text. If the template raises an error, or one of the texts is missing
 or out of order, it lacks that ability. `fallbacks` then rewrites such conversations for it.
+
+For example, `_shows(SYSTEM, USER)` renders a system message "probe-0-text" and a user message "probe-1-text":
+
+    <system>probe-0-text<user>probe-1-text<assistant>      This template supports system messages.
+    <user>probe-1-text<assistant>                          This one drops them.
+
+A call has no text, so it is recognized by its argument: every call is `probe(x="probe-value")`.
 """
 
 from __future__ import annotations
@@ -19,10 +26,12 @@ from segue_ingress.conversation.formats import CALL_FORMATS, HERMES, CallFormat
 from segue_ingress.templates.jinja import JinjaTemplate, TemplateRenderError, text_as_part
 from segue_ingress.templates.template_input import REASONING_KEYS, TemplateData, reasoning_as_part
 
-_HARMONY_EFFORTS = ("low", "medium", "high")  # Its template prints any value, but the models know only these.
+# Harmony is the format of gpt-oss. Its template prints any effort, but the models know only these.
+_HARMONY_EFFORTS = ("low", "medium", "high")
 _SCHEMA = {"type": "object", "properties": {"x": {"type": "string", "description": "x"}}}
 _TOOL = {"type": "function", "function": {"name": "probe", "description": "probe-tool", "parameters": _SCHEMA}}
 _VALUE = "probe-value"  # The argument of every call, by which the call is found in the rendered text.
+_REASONING = "probe-reasoning"
 _SHORT_ID = "123456789"  # Mistral's templates accept only ids of this length.
 _KIMI_ID = "functions.probe:0"  # Kimi's templates write a call's id in place of the tool's name.
 _GENERATION_PROMPT_TAIL = 8  # So many characters at the end of a prompt identify the start of an answer.
@@ -53,6 +62,9 @@ _IMAGE_PROBES = {
 class Abilities:
     """The kinds of input that a template renders without failing, losing text or reordering it.
 
+    A false flag makes Segue rewrite that kind of input. A flag is therefore also true if its problem cannot arise. For
+    example, `parallel_calls` is true if `calls` is false, because all calls then become plain text.
+
     Attributes:
         calls: Tool calls, in every round of a tool loop.
         object_arguments: Arguments as a parsed object. Otherwise they must be JSON text.
@@ -61,7 +73,7 @@ class Abilities:
         text_before_calls: A message's text, ahead of its calls.
         text_with_reasoning: Both text and reasoning in a message with calls.
         reasoning_without_calls: Reasoning in a message that has no calls but precedes one.
-        reasoning_field: Reasoning in a field of its own, if at all. Otherwise it must be a part of the content.
+        reasoning_field: False only if the template shows reasoning in a list of content parts, but not in a field.
         results: Messages of the role `tool`.
         lone_results: A result that follows no call.
         user_after_result: A user message directly after a result.
@@ -102,11 +114,15 @@ class Abilities:
 class Probe:
     """Renders short conversations with one template, and with one way of passing calls to it.
 
+    Callers give only `template` and `with_tools`. Templates differ in the ids and arguments that they accept, so
+    `_call_styles` makes a copy of the probe for each combination of the other two fields.
+
     Attributes:
         template: The template under test.
         with_tools: Whether the template receives a tool.
         call_id: The id of calls.
-        arguments: The arguments of calls, or None to write an assistant's text in place of a call.
+        arguments: The arguments of calls, as an object or as JSON text. With None, the probe passes no calls: a `CALL`
+            is an assistant's text, as it would be after `fallbacks` has rewritten it.
     """
 
     template: JinjaTemplate
@@ -126,18 +142,19 @@ class Probe:
     def detect_format(self) -> str | None:
         """Return the key of `CALL_FORMATS` in which the template writes calls or asks for them, if one matches."""
         texts = []
-        for probe, content in product(self._call_styles(), ("", None)):  # DeepSeek V3 writes calls only beside None.
+        # DeepSeek V3's template writes a message's calls only if its content is None, so both kinds are tried.
+        for probe, content in product(self._call_styles(), ("", None)):
             question, call, result = probe._messages(USER, CALL, RESULT)
             texts.append(probe._render([question, call | {"content": content}, result]))
 
         # Compare exactly first, since some formats differ only in whitespace. Then ignore it, since templates vary it.
-        for normalize in (str, _without_whitespace):
+        for normalize in (_unchanged, _without_whitespace):
             for name, call_format in CALL_FORMATS.items():
                 signature = normalize(self._signature(call_format))
                 if any(signature in normalize(_without_id(text, call_format)) for text in texts):
                     return name
 
-        # A template that writes no calls may still describe this format in its instructions.
+        # A template that writes no calls may still describe the Hermes format in its instructions.
         instructions = _without_whitespace(self._render(self._messages(USER)))
         return "hermes" if _without_whitespace(HERMES.opening) + '{"name"' in instructions else None
 
@@ -149,36 +166,19 @@ class Probe:
             own_calls: Whether the template may write calls and results itself. Otherwise it is treated as unable to.
             image_marker: The text that the template should write for an image. If it is empty, images are not probed.
         """
-        # Find the way of passing calls with which the template writes them. The other probes then use it. If there is
-        # none, they use this probe, which has an assistant's text in place of each call.
-        styles = self._call_styles() if own_calls else ()
-        working_style = next((style for style in styles if style._writes_calls(call_format)), None)
-        writes_calls = working_style is not None
-        probe = working_style or self
-        render = probe._render
-        shows = probe._shows
+        if own_calls:
+            for probe in self._call_styles():
+                if probe._writes_calls(call_format):
+                    return probe._abilities(call_format, own_calls=True, image_marker=image_marker)
+        # The template writes no calls, so it is probed with an assistant's text in place of each.
+        return self._abilities(call_format, own_calls=own_calls, image_marker=image_marker)
+
+    def _abilities(self, call_format: CallFormat | None, *, own_calls: bool, image_marker: str) -> Abilities:
+        """Run all probes with this way of passing calls. `arguments` is set only if the template writes the calls."""
+        shows = self._shows
+        writes_calls = self.arguments is not None
         writes_results = own_calls and shows(USER, CALL, RESULT)
         tool_loop = (CALL, RESULT) if writes_results else ()  # Other probes include this only if it renders by itself.
-
-        # `call | answer` is a call together with text, and `call | reasoned` also has reasoning.
-        question, answer, call, result = probe._messages(USER, ANSWER, CALL, RESULT)
-        reasoned = answer | dict.fromkeys(REASONING_KEYS, "probe-reasoning")
-
-        # If the template writes no calls, they become text, which has none of these problems.
-        parallel_calls = text_before_calls = text_with_reasoning = True
-        if writes_calls:
-            two_calls = call | {"tool_calls": call["tool_calls"] * 2}
-            parallel_calls = render([question, two_calls, result, result]).count(_VALUE) >= 2
-            text_before_calls = _in_order(render([question, call | answer, result]), answer["content"], _VALUE)
-            text_with_reasoning = bool(render([question, call | reasoned, result]))
-
-        # A template that takes arguments as text takes any text. One that takes an object may fail on other values.
-        object_arguments = not isinstance(probe.arguments, str)
-        non_objects = (f'{{"x": "{_VALUE}', [_VALUE]) if object_arguments else ()  # Truncated JSON, and a list.
-        any_arguments = writes_calls and all(
-            replace(probe, arguments=arguments)._shows(USER, CALL, RESULT) for arguments in non_objects
-        )
-
         lone_results = [(USER, ANSWER, RESULT), (USER, RESULT), (SYSTEM, RESULT, USER)]
         late_systems = [
             (SYSTEM, SYSTEM, USER, SYSTEM, ANSWER, SYSTEM, USER),
@@ -186,23 +186,17 @@ class Probe:
             (USER, SYSTEM, ANSWER, USER),
             (USER, *tool_loop, SYSTEM, ANSWER, USER),
         ]
+        image_roles = [role for role in _IMAGE_PROBES if image_marker and self._shows_images(role, image_marker)]
 
-        # Empty messages are at fault only if the same conversation renders with text.
-        all_kinds = (SYSTEM, USER, *tool_loop, ANSWER)
-        emptied = [message | {"content": ""} for message in probe._messages(*all_kinds)]
-        empty_messages = bool(render([*emptied, question])) or not shows(*all_kinds, USER)
-
-        image_roles = [role for role in _IMAGE_PROBES if image_marker and probe._shows_images(role, image_marker)]
-        is_harmony = call_format is not None and call_format.channels
         return Abilities(
             calls=writes_calls,
-            object_arguments=object_arguments,
-            any_arguments=any_arguments,
-            parallel_calls=parallel_calls,
-            text_before_calls=text_before_calls,
-            text_with_reasoning=text_with_reasoning,
-            reasoning_without_calls="probe-reasoning" in render([question, reasoned, call, result]),
-            reasoning_field=not probe._needs_reasoning_part(reasoned),
+            object_arguments=not isinstance(self.arguments, str),
+            any_arguments=writes_calls and self._shows_any_arguments(),
+            parallel_calls=not writes_calls or self._shows_parallel_calls(),
+            text_before_calls=not writes_calls or self._shows_text_before_calls(),
+            text_with_reasoning=not writes_calls or self._accepts_text_with_reasoning(),
+            reasoning_without_calls=self._shows_reasoning_without_calls(),
+            reasoning_field=not self._needs_reasoning_part(),
             results=writes_results,
             lone_results=writes_results and all(shows(*kinds) for kinds in lone_results),
             user_after_result=not writes_results or shows(USER, CALL, RESULT, USER, CALL, RESULT, ANSWER, USER),
@@ -211,10 +205,10 @@ class Probe:
             repeated_roles=shows(USER, USER, ANSWER, ANSWER, *tool_loop, ANSWER, USER),
             assistant_first=shows(ANSWER, USER) and shows(*tool_loop, ANSWER, USER),
             without_user=shows(SYSTEM, *tool_loop),
-            empty_messages=empty_messages,
+            empty_messages=self._accepts_empty_messages(SYSTEM, USER, *tool_loop, ANSWER),
             image_roles=frozenset(image_roles),
             thinking_switch=next((name for name in THINKING_SWITCHES if self._reads_switch(name)), None),
-            efforts=_HARMONY_EFFORTS if is_harmony else tuple(filter(self._knows_effort, EFFORTS)),
+            efforts=_HARMONY_EFFORTS if _is_harmony(call_format) else tuple(filter(self._knows_effort, EFFORTS)),
         )
 
     def _call_styles(self) -> Iterator[Probe]:
@@ -224,14 +218,21 @@ class Probe:
                 yield replace(self, call_id=call_id, arguments=arguments)
 
     def _signature(self, call_format: CallFormat) -> str:
-        """Return the text that a template of this format writes for the probe's call, up to the arguments' end."""
-        # In gpt-oss's Harmony, templates put the tool's name before the channel, unlike models and `CallFormat.spell`.
-        if call_format.channels:
+        """Return the text that a template of this format writes for the probe's call, up to the arguments' end.
+
+        Apart from line breaks, that is for example:
+
+            Hermes     <tool_call>{"name": "probe", "arguments": {"x": "probe-value"}
+            Harmony    to=functions.probe<|channel|>
+        """
+        # Harmony's templates put the tool's name before the channel, unlike its models and `CallFormat.spell`.
+        if _is_harmony(call_format):
             return f"to={call_format.name_prefix}probe{call_format.start_marker}"
         call = call_format.spell([("probe", {"x": _VALUE})]).removesuffix(call_format.tail + call_format.closing)
         if not call_format.bare:
             return call
-        # A bare call has no start marker, so its signature includes the end of the prompt that begins an answer.
+        # A bare call, as in Llama 3, is plain JSON without a start marker. To tell it from other JSON, its signature
+        # includes the end of the prompt that begins an answer.
         return self._render(self._messages(USER))[-_GENERATION_PROMPT_TAIL:] + call
 
     def _writes_calls(self, call_format: CallFormat | None) -> bool:
@@ -242,16 +243,50 @@ class Probe:
         signature = _without_whitespace(self._signature(call_format))
         return _without_whitespace(_without_id(text, call_format)).count(signature) == 2
 
-    def _needs_reasoning_part(self, reasoned: TemplateData) -> bool:
-        """Return whether the template shows reasoning only if it is a part of the content."""
+    def _shows_any_arguments(self) -> bool:
+        if isinstance(self.arguments, str):
+            return True  # A template that takes arguments as text takes any text.
+        truncated_json = f'{{"x": "{_VALUE}'
+        non_objects = (truncated_json, [_VALUE])
+        return all(replace(self, arguments=arguments)._shows(USER, CALL, RESULT) for arguments in non_objects)
+
+    def _shows_parallel_calls(self) -> bool:
+        question, _, call, result = self._messages(USER, ANSWER, CALL, RESULT)
+        two_calls = call | {"tool_calls": call["tool_calls"] * 2}
+        return self._render([question, two_calls, result, result]).count(_VALUE) >= 2
+
+    def _shows_text_before_calls(self) -> bool:
+        question, answer, call, result = self._messages(USER, ANSWER, CALL, RESULT)
+        call_with_text = call | answer
+        return _in_order(self._render([question, call_with_text, result]), answer["content"], _VALUE)
+
+    def _accepts_text_with_reasoning(self) -> bool:
+        question, answer, call, result = self._messages(USER, ANSWER, CALL, RESULT)
+        call_with_both = call | _with_reasoning(answer)
+        return self._accepts([question, call_with_both, result])
+
+    def _shows_reasoning_without_calls(self) -> bool:
+        question, answer, call, result = self._messages(USER, ANSWER, CALL, RESULT)
+        return _REASONING in self._render([question, _with_reasoning(answer), call, result])
+
+    def _accepts_empty_messages(self, *kinds: _Kind) -> bool:
+        """Return False if these messages and a final question fail without their texts, but render with them."""
+        emptied = [message | {"content": ""} for message in self._messages(*kinds)]
+        return self._accepts([*emptied, *self._messages(USER)]) or not self._shows(*kinds, USER)
+
+    def _needs_reasoning_part(self) -> bool:
+        """Return whether the template shows reasoning only if it is in a list of content parts."""
+        _, answer = self._messages(USER, ANSWER)
+        reasoned = _with_reasoning(answer)
         question, call, result = self._messages(USER, CALL, RESULT)
         in_field = self._render([question, call | reasoned, result])
         in_part = self._render([question, call | reasoning_as_part(reasoned), result])
-        # A template that does not understand parts prints their list, including the keys.
+        # A template that does not understand parts prints their list, including the key "thinking" of the new part.
         prints_the_list = in_part.count("thinking") > in_field.count("thinking")
-        return reasoned["reasoning"] in in_part and reasoned["reasoning"] not in in_field and not prints_the_list
+        return _REASONING in in_part and _REASONING not in in_field and not prints_the_list
 
     def _reads_switch(self, name: str) -> bool:
+        """Return whether a boolean variable changes the prompt."""
         on, off = (self._render(self._messages(USER), **{name: value}) for value in (True, False))
         return on != off
 
@@ -259,7 +294,7 @@ class Probe:
         """Return whether the source names an effort and renders with it. Some templates silently ignore others."""
         source = self.template.source
         is_named = "reasoning_effort" in source and re.search(f"['\"]{effort}['\"]", source) is not None
-        return is_named and bool(self._render(self._messages(USER), reasoning_effort=effort))
+        return is_named and self._accepts(self._messages(USER), reasoning_effort=effort)
 
     def _shows(self, *kinds: _Kind) -> bool:
         """Return whether the template renders every message of such a conversation, in order."""
@@ -269,8 +304,11 @@ class Probe:
     def _shows_images(self, role: str, marker: str) -> bool:
         """Return whether the template writes one marker for each image in the messages of a role.
 
-        Each message gets a different number of images. Its markers may come before or after its own text, so `expected`
-        has the markers in place of that text, and the order of the texts is checked separately.
+        Message `i` gets `i + 1` images, so that misplaced markers are noticed. A message's markers may come before or
+        after its own text, so two orders are checked separately. For the role "user":
+
+            texts       probe-0-text   probe-1-text   probe-2-text
+            expected    marker         probe-1-text   marker marker marker
         """
         messages = self._messages(*_IMAGE_PROBES[role])
         texts = [message["content"] or _VALUE for message in messages]
@@ -286,6 +324,7 @@ class Probe:
         return text.count(marker) == expected.count(marker) and _in_order(text, *expected) and _in_order(text, *texts)
 
     def _messages(self, *kinds: _Kind) -> list[TemplateData]:
+        """Return one message of each kind, with its position in its text."""
         messages: list[TemplateData] = []
         for index, kind in enumerate(kinds):
             message: TemplateData = {"role": _ROLES[kind], "content": f"probe-{index}-text"}
@@ -300,6 +339,10 @@ class Probe:
             messages.append(message)
         return messages
 
+    def _accepts(self, messages: Sequence[TemplateData], **variables: object) -> bool:
+        """Return whether the template renders any text without failing. Unlike `_shows`, it may drop messages."""
+        return bool(self._render(messages, **variables))
+
     def _render(self, messages: Sequence[TemplateData], **variables: object) -> str:
         """Return the rendered text, or an empty string if the template fails."""
         tools = [_TOOL] if self.with_tools else None
@@ -307,6 +350,14 @@ class Probe:
             return self.template.render(messages, tools=tools, add_generation_prompt=True, variables=variables)
         except TemplateRenderError:
             return ""
+
+
+def _is_harmony(call_format: CallFormat | None) -> bool:
+    return call_format is not None and call_format.channels  # No other format has channels.
+
+
+def _with_reasoning(message: TemplateData) -> TemplateData:
+    return message | dict.fromkeys(REASONING_KEYS, _REASONING)
 
 
 def _in_order(text: str, *parts: str) -> bool:
@@ -318,7 +369,12 @@ def _in_order(text: str, *parts: str) -> bool:
 
 
 def _without_id(text: str, call_format: CallFormat) -> str:
+    """Remove a call's id, such as Mistral's `[CALL_ID]123456789`, which a signature does not have."""
     return text.replace(call_format.id_marker + _SHORT_ID, "") if call_format.id_marker else text
+
+
+def _unchanged(text: str) -> str:
+    return text
 
 
 def _without_whitespace(text: str) -> str:

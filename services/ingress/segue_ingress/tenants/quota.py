@@ -1,23 +1,16 @@
 """Count one tenant's requests and tokens against its limits. Handlers call `Quota.admit` before they generate.
 
-Each per-minute limit is a token bucket that holds one minute's allowance and refills continuously. A request pays for
+Each per-minute limit is a `TokenBucket`, which holds one minute's worth and refills continuously. A request pays for
 its prompt at admission and for its output as it is generated. Nothing is charged for `max_tokens`, which is often the
-whole context.
+whole context. So that many answers at once cannot overdraw the bucket without bound, each needs a grant, which is the
+permission to generate up to 1,024 more tokens (`Grants`). The limit `concurrent_requests` is a number of slots.
 
-Many answers that run at once could then overdraw the bucket without bound. An answer therefore needs a grant, which is
-the permission to generate a quarter of the limit, or 1,024 tokens if that is less. A grant takes nothing from the
-bucket. It is given only if the bucket covers the unused part of all earlier grants. Here the limit is 2,000 tokens per
-minute, so a grant is 500 tokens, and six answers start at once:
+A request passes these checks in order:
 
-    answer             1       2       3       4       5       6
-    earlier grants     0       500     1,000   1,500   2,000   2,000
-    1,990 in bucket    runs    runs    runs    runs    waits   waits
-
-So the bucket is overdrawn by at most one grant, plus the prompts that were admitted meanwhile.
-
-An answer that has used up its grant takes the next without interruption if it can. Otherwise it is throttled: its slice
-ends, and it holds nothing on a worker while it waits. A non-preemptible answer must not be interrupted, so it gets a
-single grant for its whole output.
+1. `Quota.check_rates` refuses it before its body is read, if the tenant is already over a per-minute limit.
+2. `Quota.request_slot` holds one slot until the request ends.
+3. `Quota.admit` charges the request and its prompt, and yields an `Allowance`.
+4. The `Allowance` takes grants for the request's answers, and charges their output.
 
 Background responses yield to the tenant's other requests in three ways:
 
@@ -29,23 +22,18 @@ Background responses yield to the tenant's other requests in three ways:
 from __future__ import annotations
 
 import asyncio
-import math
 import time
-from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, MutableMapping
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
 from segue.counters import counter_by
-from segue.supervision import wait_until_set
 from segue_ingress.errors import ApiError
+from segue_ingress.tenants.grants import Grants
 from segue_ingress.tenants.keys_file import Limits
+from segue_ingress.tenants.token_bucket import TokenBucket, format_duration
 
-_MINUTE_S = 60.0
 _CONCURRENCY_RETRY_S = 1.0  # The end of a running request cannot be predicted.
-_MAX_GRANT_TOKENS = 1_024
-_GRANTS_PER_MINUTE = 4  # Under a low limit, smaller grants keep the overdraft and a stream's gaps to about 15 s.
-_RECHECK_S = 1.0  # The longest time for which a waiting answer overlooks a changed limit.
 
 
 @dataclass
@@ -57,151 +45,24 @@ class RateLimitCounters:
     )
 
 
-class _Bucket:
-    """A token bucket of `limit` units that refills in one minute. If `limit` is None, it counts nothing."""
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self.limit: int | None = None
-        self._clock = clock
-        self._used = 0.0  # The units that are missing from a full bucket. Above `limit`, the bucket is overdrawn.
-        self._updated_at = clock()
-
-    def set_limit(self, limit: int | None) -> None:
-        if limit != self.limit:
-            # Usage that was within a high limit must not become hours of debt under a low one.
-            self._used = min(self._refill(), limit or 0)
-            self.limit = limit
-
-    def charge(self, units: int) -> None:
-        """Take `units`, even if that overdraws the bucket. A negative number is a refund."""
-        if self.limit is not None:
-            self._used = max(0.0, self._refill() + units)
-
-    def wait_s(self, units: int) -> float:
-        """Return the seconds until `units` are available, if nothing else is charged meanwhile."""
-        if self.limit is None:
-            return 0.0
-        shortfall = max(0.0, self._refill() + (units - self.limit))
-        return shortfall * _MINUTE_S / self.limit
-
-    def needed_in_background(self, units: int) -> int:
-        """Return how many units must be available before a background response may take `units`.
-
-        With a limit of 1,000, taking 100 needs 600, and taking 700 needs 1,000.
-        """
-        if not self.limit:
-            return units
-        with_half_left = units + self.limit // 2
-        # A request for more than half of the bucket can never leave half, so a full bucket is enough for it.
-        return max(units, min(with_half_left, self.limit))
-
-    def headers(self, unit: str) -> dict[str, str]:
-        """Return OpenAI's rate limit headers. The reset time is the time until the bucket is full."""
-        if self.limit is None:
-            return {}
-        return {
-            f"x-ratelimit-limit-{unit}": str(self.limit),
-            f"x-ratelimit-remaining-{unit}": str(max(0, math.floor(self.limit - self._refill()))),
-            f"x-ratelimit-reset-{unit}": _format_duration(self.wait_s(self.limit)),
-        }
-
-    def _refill(self) -> float:
-        """Account for the elapsed time, and return the units that are still used."""
-        now = self._clock()
-        refilled = (now - self._updated_at) * (self.limit or 0) / _MINUTE_S
-        self._used = max(0.0, self._used - refilled)
-        self._updated_at = now
-        return self._used
-
-
-class _Grants:
-    """One tenant's grants of output tokens, and the requests that wait for a grant.
-
-    Attributes:
-        bucket: The tenant's tokens per minute.
-        unused_tokens: The tokens that running answers have been granted, and have not generated yet.
-    """
-
-    def __init__(self, bucket: _Bucket) -> None:
-        self.bucket = bucket
-        self.unused_tokens = 0
-        # The waiting requests, each with an event that wakes it. The queues are served in this order.
-        self._continuing: deque[asyncio.Event] = deque()  # Answers that have begun.
-        self._starting: deque[asyncio.Event] = deque()  # Answers that wait for their first grant.
-        self._background: deque[asyncio.Event] = deque()  # Background responses, whether or not they have begun.
-
-    @property
-    def has_throttled_answers(self) -> bool:
-        """Whether an interactive answer that has begun is waiting for its next grant."""
-        return bool(self._continuing)
-
-    def size(self) -> int:
-        """Return the number of tokens in one grant."""
-        if not self.bucket.limit:
-            return _MAX_GRANT_TOKENS
-        return max(1, min(self.bucket.limit // _GRANTS_PER_MINUTE, _MAX_GRANT_TOKENS))
-
-    def can_continue(self, *, background: bool) -> bool:
-        """Return whether a running answer may have another grant now, without overtaking a request that waits."""
-        waiting_ahead = self._first_queue() if background else self._continuing
-        return not waiting_ahead and self.wait_s(background=background) == 0
-
-    def wait_s(self, *, background: bool) -> float:
-        """Return the seconds until the bucket covers the earlier grants, and for `background` half its limit too."""
-        margin = self.bucket.needed_in_background(units=0) if background else 0
-        return self.bucket.wait_s(self.unused_tokens + margin)
-
-    async def wait(self, *, begun: bool, background: bool) -> None:
-        """Wait in line until a grant is available. The caller must take it before it yields to the event loop."""
-        if background:
-            queue = self._background
-        elif begun:
-            queue = self._continuing
-        else:
-            queue = self._starting
-        wake = asyncio.Event()
-        queue.append(wake)
-
-        try:
-            while True:
-                is_next = wake is self._first_queue()[0]
-                wait_s = self.wait_s(background=background)
-                if is_next and wait_s == 0:
-                    return
-                # Only the next request watches the clock. It wakes the following request when it leaves.
-                wake.clear()
-                await wait_until_set(wake, min(wait_s, _RECHECK_S) if is_next else None)
-        finally:
-            queue.remove(wake)
-            self.wake_next()
-
-    def wake_next(self) -> None:
-        queue = self._first_queue()
-        if queue:
-            queue[0].set()
-
-    def _first_queue(self) -> deque[asyncio.Event]:
-        """Return the queue that is served next, which is empty only if all are."""
-        return self._continuing or self._starting or self._background
-
-
 class Quota:
     """One tenant's usage of its rate and concurrency limits on this ingress, shared by all of its keys and all APIs.
 
     Attributes:
-        running: The tenant's slots in use: one for each request, and one for each further choice that is running.
-        background: The number of its background responses on this ingress.
-        grants: The output that its answers have been granted.
+        running: The tenant's slots in use: one for each request, and one for each further running answer if `n` > 1.
+        background_responses: The number of its background responses on this ingress. `responses.background.holder`
+            updates it as they start and end.
+        grants: Gives its answers the permission to generate output.
     """
 
     def __init__(self, counters: RateLimitCounters, clock: Callable[[], float] = time.monotonic) -> None:
         self.running = 0
-        self.background = 0
+        self.background_responses = 0
         self._counters = counters
         self._max_running: int | None = None
-        self._requests = _Bucket(clock)
-        self._tokens = _Bucket(clock)
-        self.grants = _Grants(self._tokens)
+        self._requests = TokenBucket(clock)
+        self._tokens = TokenBucket(clock)
+        self.grants = Grants(self._tokens)
 
     def set_limits(self, limits: Limits) -> None:
         """Apply new limits without forgetting recent usage or running requests."""
@@ -228,7 +89,7 @@ class Quota:
                 f"The limit of {self._max_running} concurrent requests is reached, counting each running choice: "
                 "try again when one has ended."
             )
-            raise self._refusal("concurrency", message, _CONCURRENCY_RETRY_S)
+            raise self._count_refusal("concurrency", message, _CONCURRENCY_RETRY_S)
         try:
             yield
         finally:
@@ -236,7 +97,7 @@ class Quota:
 
     def check_rates(self, prompt_tokens: int, headers: MutableMapping[str, str], *, background: bool = False) -> None:
         """Set the rate limit `headers` and raise `ApiError` (429) if a per-minute limit refuses such a request now."""
-        refusal = self._rate_refusal(prompt_tokens, background)
+        refusal = self._count_rate_refusal(prompt_tokens, background)
         if refusal:
             headers.update(self._headers())
             if refusal.retry_after_s is None:
@@ -255,19 +116,20 @@ class Quota:
         Args:
             prompt_tokens: The total length of the request's prompts, each counted once whatever `n` is.
             headers: The response's headers. The rate limit headers are set at admission and again at the end.
-            background: Whether the request starts a background response.
+            background: Whether the request starts a background response. That runs after the block has ended, with an
+                `Allowance` of its own.
 
         Raises:
             ApiError: 429 if a limit is reached. The refused request costs nothing.
         """
         self.check_rates(prompt_tokens, headers, background=background)
-        if background and self._max_running is not None and self.background >= self._max_running:
+        if background and self._max_running is not None and self.background_responses >= self._max_running:
             headers.update(self._headers())
             message = (
                 f"The limit of {self._max_running} concurrent requests also applies to background responses, and is "
                 "reached: try again when one has ended."
             )
-            raise self._refusal("concurrency", message, _CONCURRENCY_RETRY_S)
+            raise self._count_refusal("concurrency", message, _CONCURRENCY_RETRY_S)
 
         self._requests.charge(1)
         self._tokens.charge(prompt_tokens)
@@ -284,7 +146,10 @@ class Quota:
             headers.update(self._headers())
 
     async def wait_for_grant(self, timeout_s: float, *, begun: bool, background: bool) -> None:
-        """Wait as `_Grants.wait` does, or raise `ApiError` (429) after `timeout_s`."""
+        """Wait until a grant is available, or raise `ApiError` (429) after `timeout_s`.
+
+        An answer that has `begun` is served before new ones. The caller must take the grant before its next `await`.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 await self.grants.wait(begun=begun, background=background)
@@ -293,25 +158,26 @@ class Quota:
                 f"The answer waited {timeout_s:g} s for the limit of {self._tokens.limit} tokens per minute: "
                 "run fewer requests at once, or ask the operator for a higher limit."
             )
-            raise self._refusal("tokens", message, self.grants.wait_s(background=False)) from None
+            raise self._count_refusal("tokens", message, self.grants.wait_s(background=False)) from None
 
-    def _rate_refusal(self, prompt_tokens: int, background: bool) -> ApiError | None:
+    def _count_rate_refusal(self, prompt_tokens: int, background: bool) -> ApiError | None:
         """Count and return the 429 for a request that a per-minute limit refuses now, or else return None.
 
         If both limits refuse it, the error is that of the longer wait, so that a retry after that wait passes both.
         """
         if self._tokens.limit is not None and prompt_tokens > self._tokens.limit:
-            return self._refusal(
+            return self._count_refusal(
                 "tokens",
                 f"The prompt has {prompt_tokens} tokens, more than the limit of {self._tokens.limit} tokens per "
                 "minute: shorten it, or ask the operator for a higher limit.",
             )
 
+        # Find how much each bucket must hold for this request to pass.
         requests = 1
         tokens = prompt_tokens
         if self.grants.has_throttled_answers:
-            # A new request would wait behind those answers, possibly until its deadline. It is therefore admitted
-            # only if the bucket covers the earlier grants as well as its prompt.
+            # A new request would wait behind the answers that wait for their next grant, possibly until its deadline.
+            # It is admitted only if the bucket covers the earlier grants as well as its prompt.
             tokens += self.grants.unused_tokens
         if background:
             requests = self._requests.needed_in_background(requests)
@@ -330,11 +196,12 @@ class Quota:
         else:
             return None
         note = ", of which background responses must leave half," if background else ""
-        message = f"The limit of {limit} {unit} per minute{note} is reached: try again in {_format_duration(wait_s)}."
-        return self._refusal(unit, message, wait_s)
+        message = f"The limit of {limit} {unit} per minute{note} is reached: try again in {format_duration(wait_s)}."
+        return self._count_refusal(unit, message, wait_s)
 
-    def _refusal(self, limit: str, message: str, retry_after_s: float | None = None) -> ApiError:
-        self._counters.rate_limited[limit] += 1
+    def _count_refusal(self, limit_name: str, message: str, retry_after_s: float | None = None) -> ApiError:
+        """Count a refusal in the metrics, and return its 429 for the caller to raise."""
+        self._counters.rate_limited[limit_name] += 1
         return ApiError(429, message, "rate_limit_error", code="rate_limit_exceeded", retry_after_s=retry_after_s)
 
     def _headers(self) -> dict[str, str]:
@@ -347,6 +214,10 @@ class Allowance:
     A choice is one of the request's `n` answers. It runs each slice inside the context manager `slice`. For each batch
     of tokens, it calls `allowed_tokens` and then `charge`.
 
+    Args:
+        quota: The tenant's quota.
+        background: Whether the request is a background response, which is the last to get a grant.
+
     Attributes:
         output_tokens: The output that has been charged.
     """
@@ -356,10 +227,10 @@ class Allowance:
         self._quota = quota
         self._grants = quota.grants
         self._background = background
-        self._begun = False
+        self._begun = False  # Whether any choice has had a grant.
         self._unused_by_choice: dict[int, int] = {}  # The rest of each running choice's grant.
         # One choice waits at a time, so that requests are served in round robin and the timeout does not depend on `n`.
-        self._waiting = asyncio.Lock()
+        self._wait_lock = asyncio.Lock()
 
     @asynccontextmanager
     async def slice(self, choice: int, tokens: int, timeout_s: float, *, whole: bool = False) -> AsyncIterator[None]:
@@ -368,18 +239,18 @@ class Allowance:
         Args:
             choice: The index of the choice.
             tokens: The most that the slice can generate.
-            timeout_s: The longest wait while no choice of the request gets a grant.
-            whole: Whether to grant all `tokens` at once, for a non-preemptible answer.
+            timeout_s: The longest wait for the grant. It starts when the request's earlier choices have had theirs.
+            whole: Whether to grant all `tokens` at once, for a non-preemptible answer, which cannot stop to wait.
 
         Raises:
             ApiError: 429 after `timeout_s`.
         """
         grants = self._grants
         if grants.bucket.limit is not None:
-            async with self._waiting:
+            async with self._wait_lock:
                 await self._quota.wait_for_grant(timeout_s, begun=self._begun, background=self._background)
         self._begun = True
-        self._take_grant(choice, tokens if whole else min(tokens, grants.size()))
+        self._take_grant(choice, tokens if whole else min(tokens, grants.tokens_per_grant()))
         try:
             yield
         finally:
@@ -389,7 +260,7 @@ class Allowance:
     def allowed_tokens(self, choice: int) -> int:
         """Return the rest of a running choice's grant, after taking another if need be. 0 means that it must wait."""
         if not self._unused_by_choice[choice] and self._grants.can_continue(background=self._background):
-            self._take_grant(choice, self._grants.size())
+            self._take_grant(choice, self._grants.tokens_per_grant())
         return self._unused_by_choice[choice]
 
     def charge(self, choice: int, tokens: int) -> None:
@@ -407,11 +278,3 @@ class Allowance:
     def _take_grant(self, choice: int, tokens: int) -> None:
         self._unused_by_choice[choice] = tokens
         self._grants.unused_tokens += tokens
-
-
-def _format_duration(seconds: float) -> str:
-    """Format a duration as OpenAI does, such as `120ms`, `8.64s` or `6m0s`, rounded up to a millisecond."""
-    minutes, milliseconds = divmod(math.ceil(seconds * 1_000), 60_000)
-    if minutes:
-        return f"{minutes}m{milliseconds / 1_000:g}s"
-    return f"{milliseconds}ms" if 0 < milliseconds < 1_000 else f"{milliseconds / 1_000:g}s"

@@ -3,14 +3,15 @@
 An agent sends its whole history with every request. `build_chat_prompt` splits the rendered text into segments at
 special tokens, and takes the ids of known segments from the tenant's token cache (`segments`).
 
-The model's own ids for an answer may differ from the tokenizer's, and only they match the workers' KV cache. They are
-therefore carried from one request to the next (`answers`):
+A model may generate `[th, e]` where the tokenizer would produce `[the]`, and only the model's own ids match the
+workers' KV cache. They are therefore carried from one request to the next, and spliced into its prompt:
 
     request 1   | system | user | assistant: |  <- the model generates "Hi", and `cache_turn` stores those ids
     request 2   | system | user | assistant: Hi | user | assistant: |
                   cached   cached the stored ids  new    cached
 
-A turn is a prompt together with the model's answer. Its ids pass through three stages:
+An answer is the ids that the model generated, and a reply is the assistant's message that was parsed from them. A turn
+is a prompt together with its answer. Its ids pass through three stages:
 
 1. Open. The prompt is known, and the model is still generating (`OpenTurn`).
 2. Closed. `close_turn` has stored the ids as `TurnTokens`. The text that they stand for is not known yet, because the
@@ -18,11 +19,12 @@ A turn is a prompt together with the model's answer. Its ids pass through three 
 3. Placed. The next prompt has repeated the turn, and `_place_turn` has found the segments that the ids replace.
 
 A closed turn comes from this ingress's token cache, or from `Conversation.previous_turn` if the request continues a
-stored response. In `Segments`, `bounds[i]` is the character at which segment `i` starts, and `prefixes[i]` is a digest
-of all text before that character. The cache's keys are made from those digests:
+stored response. In `Segments`, `bounds[i]` is the character at which segment `i` starts, and `prefix_digests[i]` is a
+digest of all text before that character. Above, the cache has these entries for the first turn:
 
-    a closed turn   the prefix before its prompt's last segment + the `reply_digest` of the answer's message
-    a placed turn   the prefix at which the answer ends
+    stage    key                                                              ids
+    closed   digest of `system user`, followed by the `reply_digest` of "Hi"  those of `assistant: Hi`
+    placed   digest of `system user assistant: Hi`                            the same, as far as the text repeats them
 """
 
 from __future__ import annotations
@@ -42,11 +44,12 @@ from segue_ingress.templates.control_tokens import MARK
 from segue_ingress.templates.images import REFERENCE, REFERENCE_START, images_of
 from segue_ingress.tokenizing.answers import match_reply, reply_digest
 from segue_ingress.tokenizing.inline_reasoning import extract_reasoning
-from segue_ingress.tokenizing.segments import Segments, encode_segments, link
+from segue_ingress.tokenizing.segments import Segments, chain_digest, encode_segments
 from segue_ingress.tokenizing.token_cache import CacheScope, ScopeTable, TokenCache
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer, ModelTokenizer, Piece
 
-# Work within these limits takes a few milliseconds, and need not queue behind long prompts (`ModelTokenizer.run`).
+# Work within these limits takes a few milliseconds. `ModelTokenizer.run` is told that it is `small`, and sends it to a
+# child process in which it does not queue behind long prompts.
 _SMALL_MESSAGES = 128
 _SMALL_CHARACTERS = 1 << 14
 _SMALL_RENDERED_CHARACTERS = 1 << 16
@@ -113,7 +116,7 @@ class _Rendered(NamedTuple):
     replies: dict[bytes, int]
 
 
-class _StoredTurn(NamedTuple):
+class _ClosedTurn(NamedTuple):
     """A closed turn, whose ids begin at the character `text_start` of its prompt.
 
     A stored response has the ids of the whole prompt. The token cache has them only from the last segment on.
@@ -152,38 +155,39 @@ async def build_chat_prompt(
         ApiError: If the prompt exceeds the limits of `meter` or cannot be tokenized.
     """
     # Reasoning is extracted in this process: on the event loop if the request holds little memory, or else on a thread.
-    is_small_request = meter is None or meter.memory.is_small
-    conversation = await offload(partial(extract_reasoning, conversation, tokenizer), inline=is_small_request)
+    holds_little_memory = meter is None or meter.memory.is_small
+    conversation = await offload(partial(extract_reasoning, conversation, tokenizer), inline=holds_little_memory)
 
-    small = _is_quick_to_render(conversation)
+    is_quick = _is_quick_to_render(conversation)
     # The stored ids are not needed for rendering, and would be slow to send to the child process.
-    rendered = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=small)
+    rendered = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=is_quick)
     segments = rendered.segments
-    if meter is not None and _may_exceed_reservation(conversation, segments, small=small):
-        meter.memory.add(sys.getsizeof(segments.text) + len(segments.prefixes) * _BYTES_PER_SEGMENT)
+    if meter is not None and _may_need_more_memory(conversation, segments, is_quick=is_quick):
+        meter.memory.add(sys.getsizeof(segments.text) + len(segments.prefix_digests) * _BYTES_PER_SEGMENT)
 
     # Place the closed turns. A turn from the cache is put back as a placed one, so later requests need not do this.
-    answers: dict[int, Piece] = {}
+    answers: dict[int, Piece] = {}  # By the index in `segments.bounds` at which each ends.
     cached_turn = _find_cached_turn(cache.table(scope), rendered)
     if cached_turn is not None:
         placed = await _place_turn(tokenizer, conversation.messages, rendered, cached_turn)
         if placed is not None:
             answers[placed.end_bound] = placed.piece
-            cache.put(scope, segments.prefixes[placed.end_bound], placed.piece)
+            cache.put(scope, segments.prefix_digests[placed.end_bound], placed.piece)
     if conversation.previous_turn is not None:
-        previous_turn = _StoredTurn(conversation.previous_turn, text_start=0)
+        previous_turn = _ClosedTurn(conversation.previous_turn, text_start=0)
         placed = await _place_turn(tokenizer, conversation.messages, rendered, previous_turn)
         if placed is not None:
             answers[placed.end_bound] = placed.piece
 
     joined = await encode_segments(tokenizer, cache, scope, segments, answers, meter)
+    digest_before_last_segment = segments.prefix_digests[-2]  # The final digest covers the whole text.
     return ChatPrompt(
         conversation=conversation,
         text=segments.text,
         ids=joined.ids,
-        spliced_tokens=joined.answer_end,
-        digest=segments.prefixes[-1],
-        last_segment=(segments.prefixes[-2], joined.last_start),  # The final prefix includes the last segment.
+        spliced_tokens=joined.spliced_tokens,
+        digest=segments.prefix_digests[-1],
+        last_segment=(digest_before_last_segment, joined.last_segment_start),
     )
 
 
@@ -221,7 +225,7 @@ def close_turn(
     """Like `cache_turn`, for a prompt whose text is no longer in memory, as in a background response."""
     digest = reply_digest(reply, messages, tokenizer.call_format)
     tokens = TurnTokens(
-        digest=link(turn.digest, digest),
+        digest=chain_digest(turn.digest, digest),
         text_length=turn.text_length,
         ids=prompt_ids + generated,
         answer_tokens=len(generated),
@@ -233,13 +237,13 @@ def close_turn(
     return tokens
 
 
-def _may_exceed_reservation(conversation: Conversation, segments: Segments, *, small: bool) -> bool:
+def _may_need_more_memory(conversation: Conversation, segments: Segments, *, is_quick: bool) -> bool:
     """Return whether the rendered text may take more memory than the ingress set aside for the request's body."""
     if _has_json(conversation):  # Templates may indent it.
         return True
     if MARK in segments.text or segments.images:  # One surrogate doubles the size of an ASCII string.
         return True
-    return small and len(segments.text) > _SMALL_RENDERED_CHARACTERS  # The template adds much text of its own.
+    return is_quick and len(segments.text) > _SMALL_RENDERED_CHARACTERS  # The template adds much text of its own.
 
 
 def _has_json(conversation: Conversation) -> bool:
@@ -278,45 +282,47 @@ def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> _Rendered:
     return _Rendered(segments, replies)
 
 
-def _find_cached_turn(table: ScopeTable, rendered: _Rendered) -> _StoredTurn | None:
+def _find_cached_turn(table: ScopeTable, rendered: _Rendered) -> _ClosedTurn | None:
     """Return the conversation's latest turn in the cache if it is closed, and None if it is placed or there is none.
 
     Any segment may have been the last one of an earlier prompt, so each is tried, from the end of the text backwards.
     """
     segments, replies = rendered
-    for prefix, start in zip(reversed(segments.prefixes), reversed(segments.bounds), strict=True):
+    for prefix_digest, start in zip(reversed(segments.prefix_digests), reversed(segments.bounds), strict=True):
         for digest in replies:
-            if prefix + digest in table.entries:
-                tokens = table.get(prefix + digest, TurnTokens)
-                return None if tokens is None else _StoredTurn(tokens, text_start=start)
-        if prefix in table.entries:  # An earlier request has placed an answer that ends here.
+            if prefix_digest + digest in table.entries:  # This test is cheaper than `get`, and nearly all keys miss.
+                tokens = table.get(prefix_digest + digest, TurnTokens)  # It marks the entry as recently used.
+                return None if tokens is None else _ClosedTurn(tokens, text_start=start)
+        if prefix_digest in table.entries:  # An earlier request has placed an answer that ends here.
             break
     return None
 
 
 async def _place_turn(
-    tokenizer: ModelTokenizer, messages: Sequence[Message], rendered: _Rendered, stored: _StoredTurn
+    tokenizer: ModelTokenizer, messages: Sequence[Message], rendered: _Rendered, closed: _ClosedTurn
 ) -> _PlacedTurn | None:
     """Find the segments that the ids of an earlier turn replace. Return None if the prompt does not repeat the turn."""
     segments, replies = rendered
-    turn = stored.tokens
+    turn = closed.tokens
 
     # The prompt must begin with the earlier prompt's text, and have the same reply.
     if turn.text_length >= len(segments.text):
         return None
-    prompt_digest = segments.prefix_digest(turn.text_length)
-    index = next((index for digest, index in replies.items() if link(prompt_digest, digest) == turn.digest), None)
+    prompt_digest = segments.digest_as_prompt(turn.text_length)
+    matching = (index for digest, index in replies.items() if chain_digest(prompt_digest, digest) == turn.digest)
+    index = next(matching, None)
     if index is None:
         return None
 
     # Compare the generated ids with the template's rendering of that reply. `match` counts the leading generated ids
-    # that can be used, and the characters of `rest` that they replace.
-    rest = segments.text[turn.text_length : turn.text_length + _MAX_ANSWER_CHARACTERS]
-    rest = rest.partition(REFERENCE_START)[0]  # The model's ids never stand for an image.
+    # that can be used, and the characters that they replace in `new_text`, which follows the earlier prompt.
+    new_text = segments.text[turn.text_length : turn.text_length + _MAX_ANSWER_CHARACTERS]
+    new_text = new_text.partition(REFERENCE_START)[0]  # The model's ids never stand for an image.
     next_role = messages[index + 1].role if index + 1 < len(messages) else None
     prompt_tokens = len(turn.ids) - turn.answer_tokens
-    small = turn.answer_tokens <= _SMALL_ANSWER_TOKENS and len(rest) <= _SMALL_RENDERED_CHARACTERS
-    match = await tokenizer.run(match_reply, rest, messages[index], next_role, turn.ids[prompt_tokens:], small=small)
+    small = turn.answer_tokens <= _SMALL_ANSWER_TOKENS and len(new_text) <= _SMALL_RENDERED_CHARACTERS
+    answer_ids = turn.ids[prompt_tokens:]
+    match = await tokenizer.run(match_reply, new_text, messages[index], next_role, answer_ids, small=small)
     if match is None:
         return None
 
@@ -325,4 +331,4 @@ async def _place_turn(
     end_bound = bisect_left(segments.bounds, end)
     if segments.bounds[end_bound] != end:
         return None
-    return _PlacedTurn(end_bound, Piece(turn.ids[: prompt_tokens + match.tokens], length=end - stored.text_start))
+    return _PlacedTurn(end_bound, Piece(turn.ids[: prompt_tokens + match.tokens], length=end - closed.text_start))

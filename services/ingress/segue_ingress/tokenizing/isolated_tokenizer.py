@@ -8,9 +8,13 @@ is in `tokenizer_process`.
             --- socket -----------> step process     runs small steps, which take milliseconds
             --- socket -----------> step process     runs large steps, so that short prompts never wait for long ones
 
-A step is one function call, such as rendering a conversation or encoding some text. The function and its arguments are
-pickled, and the process calls it with the loaded tokenizer. Several steps may be in flight on one socket, and replies
-come in the same order. Each message is its length, followed by a pickle of the request, the result or an exception.
+A step is one function call, such as rendering a conversation or encoding some text. It has nothing to do with an
+engine's steps. The caller estimates from its input whether it is small. The function and its arguments are pickled, and
+the process calls it with the loaded tokenizer. Several steps may be in flight on one socket, and replies come in the
+same order. Each message is its length, followed by a pickle of the request, the result or an exception.
+
+A process is frozen if it gives no reply for `_FROZEN_S`. `SilenceTimer` and `silence_timeout` measure that time, and
+leave out any time for which the ingress itself was stalled.
 
     Failure                              Result
     A step exceeds its CPU or memory     Its process dies, and it raises `BundleError`. The steps queued behind it raise
@@ -50,16 +54,18 @@ _FROZEN_S = 6 * LARGE_STEP_CPU_S
 
 A slow process reaches that limit first, as long as it gets more than a sixth of a core.
 """
-_PIPELINED_SMALL_STEPS = 16  # Sending one at a time would cost several iterations of a busy event loop for each.
+# The steps in flight to each process. Sent one at a time, each would cost several iterations of a busy event loop.
+_PIPELINED_SMALL_STEPS = 16
+_PIPELINED_LARGE_STEPS = PIPELINED_STEPS
 _STEP_PROCESS_BYTES = 16 << 20  # An estimate of the memory that it does not share with the fork server.
 _INLINE_REPLY_BYTES = 1 << 16  # A larger reply is unpickled on a thread.
-_STEP_END_TIMEOUT_S = (PIPELINED_STEPS + 1) * LARGE_STEP_CPU_S  # Enough for all steps in flight to end.
+_STEP_END_TIMEOUT_S = (_PIPELINED_LARGE_STEPS + 1) * LARGE_STEP_CPU_S  # Enough for all steps in flight to end.
 
 _Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class ProcessLostError(Exception):
-    """A process froze, or ended before it began the step, which can therefore be sent again."""
+    """The step can be sent again. Its process has frozen, was closed, or ended before it began the step."""
 
 
 class IsolatedTokenizer:
@@ -83,7 +89,7 @@ class IsolatedTokenizer:
         self._control = control
         step_process = partial(_StepProcess, fork=self._fork_step_process, on_frozen=self._kill)
         self._small = step_process(max_pending=_PIPELINED_SMALL_STEPS, cpu_s=SMALL_STEP_CPU_S)
-        self._large = step_process(max_pending=PIPELINED_STEPS, cpu_s=LARGE_STEP_CPU_S)
+        self._large = step_process(max_pending=_PIPELINED_LARGE_STEPS, cpu_s=LARGE_STEP_CPU_S)
 
     @classmethod
     async def start(cls, bundle: bytes | bytearray) -> IsolatedTokenizer:
@@ -103,13 +109,13 @@ class IsolatedTokenizer:
             control.close()
             raise
 
-        self = cls(process, control)
+        isolated = cls(process, control)
         try:
-            await self._load(bundle)
+            await isolated._load(bundle)
         except BaseException:
-            await self.aclose(kill=True)
+            await isolated.aclose(kill=True)
             raise
-        return self
+        return isolated
 
     async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
         """Return `step(tokenizer, *arguments)`, or raise its error. The caller sets the deadline.
@@ -123,7 +129,7 @@ class IsolatedTokenizer:
 
     async def aclose(self, *, kill: bool = False) -> None:
         """Close the sockets, and wait until the processes have ended. Without `kill`, running steps may finish."""
-        self._close()
+        self._close_sockets()
         try:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._process.wait(), 0 if kill else _STEP_END_TIMEOUT_S)
@@ -131,14 +137,16 @@ class IsolatedTokenizer:
             self._kill()
         await self._process.wait()
 
-    def _close(self) -> None:
+    def _close_sockets(self) -> None:
+        """Ask the processes to exit, which each does when it finds its socket closed."""
         self.is_lost = True
         self._control.close()
         self._small.close()
         self._large.close()
 
     def _kill(self) -> None:
-        self._close()
+        """Close the sockets and kill all processes, without waiting for them."""
+        self._close_sockets()
         if self._process.returncode is None:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process.pid, signal.SIGKILL)
@@ -150,6 +158,7 @@ class IsolatedTokenizer:
             writer.writelines((LENGTH.pack(len(bundle)), bundle))
             reply = await _receive(reader)
         except (EOFError, OSError):
+            # The message is about the bundle's files.
             raise BundleError(
                 f"loading them crashed, or needs over {LOAD_CPU_S:g} s or {LOAD_MEMORY_BYTES >> 20} MiB"
             ) from None
@@ -157,8 +166,8 @@ class IsolatedTokenizer:
             writer.transport.abort()
 
         self.metadata, fork_server_bytes = await _unpickle(reply)
-        # The estimate adds the two step processes, and twice the size of the pickled metadata.
-        self.memory_bytes = fork_server_bytes + 2 * (_STEP_PROCESS_BYTES + len(reply))
+        metadata_bytes = 2 * len(reply)  # An estimate from the size of its pickle.
+        self.memory_bytes = fork_server_bytes + 2 * _STEP_PROCESS_BYTES + metadata_bytes
 
     async def _fork_step_process(self) -> _Connection:
         """Pass a new socket to the fork server, and wait for the empty message with which its child starts."""
@@ -205,6 +214,7 @@ class _StepProcess:
 
     async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
         """Wait for one of the `max_pending` permits, send the step, and return its result or raise its error."""
+        # `CURRENT_TENANT` is a context variable with the tenant of the request that this task serves.
         async with self._permits.hold(CURRENT_TENANT.get()):
             request = await offload(partial(pickle.dumps, (self._cpu_s, step, arguments)), inline=small)
             writer = self._writer or await self._connect()
@@ -218,7 +228,7 @@ class _StepProcess:
             del request  # It may hold a whole prompt, and the reply may take seconds.
 
             try:
-                reply = await shield(pending)
+                reply = await shield(pending)  # If this task is cancelled, `pending` still receives the reply.
             except asyncio.CancelledError:
                 # A step that was sent cannot be cancelled. Hold the permit until it ends, or a client could exceed
                 # `max_pending` by sending requests and disconnecting.

@@ -18,7 +18,7 @@ this for every chat. A conversation's second request repeats most segments of th
 Chained digests identify whole prefixes. They show that the second prompt continues the first, so that the ids which the
 model generated for "Hello" may be used instead of the tokenizer's:
 
-    >>> second.prefix_digest(len(first.text)) == first.prefixes[-1]
+    >>> second.digest_as_prompt(len(first.text)) == first.prefix_digests[-1]
     True
 
 An image is a segment too: the text has a short reference to it, and its ids are `Image.placeholder_ids`.
@@ -31,7 +31,7 @@ A `Piece` is some ids together with the `length` of their text in characters. Th
    without special tokens, whose only segment grows with every request.
 3. An answer, which is a run of whole segments that ends with ids that the model generated, such as `<model>Hello`. The
    key is the chained digest of all text up to its end. The workers hold the KV cache of these ids, so an answer takes
-   precedence over the other two kinds.
+   precedence over the other two kinds. Using its ids in place of the tokenizer's is called splicing.
 """
 
 from __future__ import annotations
@@ -64,14 +64,14 @@ class Segments:
         bounds: The position at which each segment starts, and then the text's length. Segment `i` is therefore
             `text[bounds[i] : bounds[i + 1]]`.
         digests: The digest of each segment.
-        prefixes: For each of `bounds`, a digest of the tokenizer and of all text before it.
+        prefix_digests: For each of `bounds`, a digest of the tokenizer and of all text before it.
         images: The images, by the digests of their segments.
     """
 
     text: str
     bounds: list[int]
     digests: list[bytes]
-    prefixes: list[bytes]
+    prefix_digests: list[bytes]
     images: dict[bytes, Image]
 
     @classmethod
@@ -80,27 +80,28 @@ class Segments:
     ) -> Segments:
         """Cut `text` before each match of a tokenizer's `split_pattern`, and around the references to `images`."""
         matches = islice(pattern.finditer(text), _MAX_SEGMENTS) if pattern else ()
-        starts = filter(None, map(re.Match.start, matches))  # A match at 0 would give an empty segment.
-        bounds = [0, *starts, len(text)]
+        starts = map(re.Match.start, matches)
+        later_starts = filter(None, starts)  # This drops a match at 0, which would give an empty segment.
+        bounds = [0, *later_starts, len(text)]
         if images:
             image_edges = (edge for match in REFERENCE.finditer(text) for edge in match.span())
             bounds = sorted({*bounds, *image_edges})
 
         digests = [text_digest(text[start:end]) for start, end in pairwise(bounds)]
-        prefixes = list(accumulate(digests, link, initial=link(b"", tokenizer_digest)))
+        prefix_digests = list(accumulate(digests, chain_digest, initial=chain_digest(b"", tokenizer_digest)))
         images_by_digest = {text_digest(reference(image)): image for image in images}
-        return cls(text, bounds, digests, prefixes, images_by_digest)
+        return cls(text, bounds, digests, prefix_digests, images_by_digest)
 
     def span(self, index: int) -> Span:
-        """Return the span of a whole segment. Its `origin` tells the tokenizer to ignore the text before it."""
+        """Return the span of a whole segment. The tokenizer treats `origin` as the beginning of the text."""
         start = self.bounds[index]
         return Span(origin=start, start=start, end=self.bounds[index + 1])
 
-    def prefix_digest(self, length: int) -> bytes:
+    def digest_as_prompt(self, length: int) -> bytes:
         """Return the digest that the first `length` characters had when they were a whole prompt."""
         # That prompt had the same segments, except that its last one, at `index`, ended at `length`.
         index = max(bisect_left(self.bounds, length) - 1, 0)
-        return link(self.prefixes[index], text_digest(self.text[self.bounds[index] : length]))
+        return chain_digest(self.prefix_digests[index], text_digest(self.text[self.bounds[index] : length]))
 
 
 @dataclass(frozen=True)
@@ -109,30 +110,38 @@ class JoinedIds:
 
     Attributes:
         ids: All ids.
-        answer_end: The number of ids up to the end of the last answer that has the model's own ids, or 0.
-        last_start: The index of the last segment's first id.
+        spliced_tokens: The number of ids up to the end of the last answer that has the model's own ids, or 0.
+        last_segment_start: The index of the last segment's first id.
     """
 
     ids: TokenIds
-    answer_end: int
-    last_start: int
+    spliced_tokens: int
+    last_segment_start: int
 
 
 class _Lookup(NamedTuple):
     """The ids of a text that are known without tokenizing.
 
     Attributes:
-        packed_ids: For each segment, its ids as bytes. The entry is empty if the segment is missing from the cache. An
-            answer has all of its ids in the entry of its last segment, and leaves those of its other segments empty.
-        missing_texts: The indexes of the segments that must be tokenized, in descending order.
-        missing_images: The indexes of the images whose ids must be computed, in descending order.
-        answer_end_bound: The number of segments up to the end of the last answer, which is 0 if there is no answer.
+        packed_ids: For each segment, its ids as bytes. An answer has all of its ids in the entry of its last segment.
+            The entries of its other segments stay empty. Those of missing segments are empty until they are filled in.
+        missing_texts: The indexes of the segments that must be tokenized, in the order of the text.
+        missing_images: The indexes of the images whose ids must be computed, from the last to the first.
+        spliced_segments: The number of segments up to the end of the last answer, which is 0 if there is no answer.
     """
 
     packed_ids: list[bytes]
     missing_texts: list[int]
     missing_images: list[int]
-    answer_end_bound: int
+    spliced_segments: int
+
+
+class _CachedStart(NamedTuple):
+    """The cached pieces with which a missing segment begins, often none, and the span that is left to tokenize."""
+
+    segment_index: int
+    pieces: list[Piece]
+    rest: Span
 
 
 def text_digest(text: str) -> bytes:
@@ -140,7 +149,7 @@ def text_digest(text: str) -> bytes:
     return blake2b(text.encode("utf-8", "surrogatepass"), digest_size=16).digest()
 
 
-def link(prefix: bytes, digest: bytes) -> bytes:
+def chain_digest(prefix: bytes, digest: bytes) -> bytes:
     """Extend a chain of digests. The result is longer than the key of a segment or piece, so it never equals one."""
     return blake2b(prefix + digest, digest_size=24).digest()
 
@@ -184,25 +193,25 @@ async def encode_segments(
         packed_ids[index] = image_ids.data
 
     # 3. A missing segment that is long may still begin with cached pieces. Tokenize the rest of each missing segment.
-    missing_in_order = lookup.missing_texts[::-1]
-    known = [_known_pieces(table, segments.text, segments.span(index), meter) for index in missing_in_order]
-    encoded = await tokenizer.encode_spans(segments.text, [rest for _, rest in known], meter)
+    starts = [_cached_start(table, segments, index, meter) for index in lookup.missing_texts]
+    pieces_per_span = await tokenizer.encode_spans(segments.text, [start.rest for start in starts], meter)
 
     # 4. Cache a segment piece by piece if it has several and all are cacheable, and otherwise as a whole.
-    for index, (cached_pieces, rest), new_pieces in zip(missing_in_order, known, encoded, strict=True):
-        pieces = cached_pieces + new_pieces
+    for start, new_pieces in zip(starts, pieces_per_span, strict=True):
+        index = start.segment_index
+        pieces = start.pieces + new_pieces
         packed_ids[index] = b"".join(piece.ids.data for piece in pieces)
         is_cached_in_pieces = False
         if len(pieces) > 1:
-            is_cached_in_pieces = _put_pieces(cache, scope, segments.text, rest, new_pieces)
+            is_cached_in_pieces = _put_pieces(cache, scope, segments.text, start.rest, new_pieces)
         if not is_cached_in_pieces:
             length = segments.bounds[index + 1] - segments.bounds[index]
             cache.put(scope, segments.digests[index], Piece(TokenIds.from_bytes(packed_ids[index]), length))
 
     ids = TokenIds.from_bytes(b"".join(packed_ids))
-    ids_after_answer = _count_ids(packed_ids[lookup.answer_end_bound :])
+    ids_after_answer = _count_ids(packed_ids[lookup.spliced_segments :])
     ids_of_last_segment = _count_ids(packed_ids[-1:])
-    return JoinedIds(ids, answer_end=len(ids) - ids_after_answer, last_start=len(ids) - ids_of_last_segment)
+    return JoinedIds(ids, spliced_tokens=len(ids) - ids_after_answer, last_segment_start=len(ids) - ids_of_last_segment)
 
 
 def _look_up(table: ScopeTable, segments: Segments, answers: Mapping[int, Piece]) -> _Lookup:
@@ -216,16 +225,16 @@ def _look_up(table: ScopeTable, segments: Segments, answers: Mapping[int, Piece]
     packed_ids = [b""] * segment_count
     missing_texts: list[int] = []
     missing_images: list[int] = []
-    answer_end_bound = 0
+    spliced_segments = 0
 
     index = segment_count  # The segments before this index have not been looked up yet.
     while index > 0:
         # Look for an answer that ends at `bounds[index]`. No answer may cover the last segment, because the caller
-        # needs to know which ids are that segment's (`JoinedIds.last_start`) in order to cache the coming answer.
+        # needs to know where that segment's ids begin in order to cache the coming answer.
         if index < segment_count:
-            answer = answers.get(index) or table.get(segments.prefixes[index], Piece)
+            answer = answers.get(index) or table.get(segments.prefix_digests[index], Piece)
             if answer is not None:
-                answer_end_bound = max(answer_end_bound, index)
+                spliced_segments = max(spliced_segments, index)
                 packed_ids[index - 1] = answer.ids.data
                 index = bisect_left(bounds, bounds[index] - answer.length)  # The first segment that it covers.
                 continue
@@ -240,7 +249,7 @@ def _look_up(table: ScopeTable, segments: Segments, answers: Mapping[int, Piece]
             missing_images.append(index)
         else:
             missing_texts.append(index)
-    return _Lookup(packed_ids, missing_texts, missing_images, answer_end_bound)
+    return _Lookup(packed_ids, missing_texts[::-1], missing_images, spliced_segments)
 
 
 def _image_ids(rule: ImageRule, image: Image, meter: PromptMeter | None) -> TokenIds:
@@ -253,15 +262,19 @@ def _image_ids(rule: ImageRule, image: Image, meter: PromptMeter | None) -> Toke
         raise bad_request(f"The model cannot show an image of this size: {error}.", code="invalid_value") from None
 
 
-def _known_pieces(table: ScopeTable, text: str, span: Span, meter: PromptMeter | None) -> tuple[list[Piece], Span]:
-    """Return the cached pieces with which a segment's `span` begins, and the span that is left after them."""
+def _cached_start(table: ScopeTable, segments: Segments, index: int, meter: PromptMeter | None) -> _CachedStart:
+    """Look up the pieces of a segment from its start until one is missing, and add their ids to `meter`."""
     pieces = []
-    while span.start < span.end and (piece := table.get(_piece_key(text, span), Piece)):
+    span = segments.span(index)
+    while span.start < span.end:
+        piece = table.get(_piece_key(segments.text, span), Piece)
+        if piece is None:
+            break
         if meter is not None:
             meter.add(len(piece.ids))
         pieces.append(piece)
         span = span.after(piece)
-    return pieces, span
+    return _CachedStart(index, pieces, rest=span)
 
 
 def _put_pieces(cache: TokenCache, scope: CacheScope, text: str, span: Span, pieces: Iterable[Piece]) -> bool:
@@ -280,8 +293,9 @@ def _put_pieces(cache: TokenCache, scope: CacheScope, text: str, span: Span, pie
 def _piece_key(text: str, span: Span) -> bytes:
     """Return the key of the piece that begins a span. It can be computed without knowing where that piece ends.
 
-    `surroundings` is all text that can affect such a piece: about 18,000 characters from the span's start, and a small
-    margin on both sides. The key is the digest of that text, and the piece's offset in it.
+    A piece ends at a word break after about 16,000 characters, and is cacheable if it ends within about 18,000.
+    `surroundings` is all text that can affect such a piece: those 18,000 characters, and a small margin on both sides.
+    The key is the digest of that text, and the piece's offset in it.
     """
     first, last = span.surroundings()
     return text_digest(text[first:last]) + (span.start - first).to_bytes(2)

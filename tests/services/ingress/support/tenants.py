@@ -16,7 +16,7 @@ from unittest.mock import patch
 
 import httpx2
 
-from segue_ingress.tenants import Tenants, quota
+from segue_ingress.tenants import Tenants, grants, quota
 from tests.services.ingress.support.fakes import Script
 from tests.services.ingress.support.harness import TIMEOUT_S, Harness, running
 
@@ -71,11 +71,11 @@ async def two_tenants(
         await asyncio.to_thread(keys.write_text, json.dumps(content))
         with (
             patch("segue_ingress.server.Tenants", partial(Tenants, clock=lambda: tenants.now)),
-            patch.object(quota, "_RECHECK_S", 0.005),
+            patch.object(grants, "_RECHECK_S", 0.005),
         ):
             async with running(folder, script, keys_file=keys, **settings) as tenants.harness:
                 async with asyncio.timeout(TIMEOUT_S):
                     yield tenants
                 sockets.close()
                 await tenants.harness.wait_idle()
-                assert tenants.alice.running == tenants.alice._promised_tokens == 0
+                assert tenants.alice.running == tenants.alice.grants.unused_tokens == 0

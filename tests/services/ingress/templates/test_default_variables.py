@@ -38,9 +38,9 @@ ON = {"enable_thinking": True}
     ],
 )
 def test_the_request_wins(name: str, defaults: Any, given: Any, same_as: Any, unlike: Any) -> None:
-    text = render(FAMILIES[name].model(template_kwargs=defaults), history("U"), template_kwargs=given)
-    assert text == render(load(name), history("U"), template_kwargs=same_as)
-    assert text != render(load(name), history("U"), template_kwargs=unlike)
+    text = render(FAMILIES[name].model(template_kwargs=defaults), history("user"), template_kwargs=given)
+    assert text == render(load(name), history("user"), template_kwargs=same_as)
+    assert text != render(load(name), history("user"), template_kwargs=unlike)
 
 
 def test_the_setting_travels_in_the_bundle(tmp_path: Path) -> None:

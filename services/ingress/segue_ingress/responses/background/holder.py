@@ -320,7 +320,7 @@ class Holder:
     def _count(self, tenant: Tenant, response: RunningResponse, *, change: int) -> None:
         """Add a response to all limits if `change` is 1, or remove it if `change` is -1."""
         self._slots.add(tenant.id, change)
-        self._api.tenants.quota(tenant).background += change
+        self._api.tenants.quota(tenant).background_responses += change
         for budget in (self._memory, self._api.memory):
             budget.add(tenant.id, change * response.memory_bytes)
 

@@ -176,7 +176,7 @@ class BackgroundApi(Api):
         assert not api.holder._memory.reserved
         assert not api.holder._slots.reserved and not api.holder._runs and not api.feeds._feeds
         for quota in api.tenants._quotas.values():
-            assert quota.running == quota.background == quota.grants.unused_tokens == 0
+            assert quota.running == quota.background_responses == quota.grants.unused_tokens == 0
 
 
 def _checked(response: httpx2.Response) -> Any:

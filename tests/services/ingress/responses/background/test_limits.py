@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from segue.continuation.tenancy import DEFAULT_TENANT
-from segue_ingress.tenants import Tenants, quota
+from segue_ingress.tenants import Tenants, grants
 from tests.services.ingress.responses.background.support import LONG_INPUT, BackgroundApi, Cluster, text_of
 from tests.support.polling import until
 
@@ -32,7 +32,7 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr("segue_ingress.server.Tenants", partial(Tenants, clock=lambda: clock.now))
-    monkeypatch.setattr(quota, "_RECHECK_S", 0.005)
+    monkeypatch.setattr(grants, "_RECHECK_S", 0.005)
     return clock
 
 
