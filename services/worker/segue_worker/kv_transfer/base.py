@@ -42,10 +42,11 @@ class RestorePlan:
         owner: The tenant's id in object keys.
         boundary: Token position at the end of the last chunk.
         chunks: Consecutive chunks in prompt order, each with its catalog entry and the layer groups to load.
-        spent_ms: Time that earlier plans for this assignment have used since they last loaded a chunk.
+        spent_ms: Time that earlier plans for this assignment have used since they last loaded a chunk. It counts
+            towards the time after which a stalled restore is given up.
         queue_ms: The predicted wait until the device could start a prefill.
         prefill_factor: How many times as long as a prefill the restore may take. It is above 1 if a prefill would
-            slow other requests; see `segue.protocol.restore_costs`.
+            slow other requests.
         prefetch: Whether the restore prepares a handover, so that the stream is still running on another worker.
     """
 
@@ -96,7 +97,12 @@ class RestoreEnd(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class RestoreOutcome:
-    """The result of a plan. `boundary` is the end of the last loaded chunk, or the plan's start if there is none."""
+    """The result of a plan.
+
+    Attributes:
+        end: Why the restore ended.
+        boundary: Token position at the end of the last loaded chunk, or the plan's start if there is none.
+    """
 
     end: RestoreEnd
     boundary: int
@@ -121,7 +127,7 @@ class Restorer(Protocol):
 
 
 class Outcome(enum.Enum):
-    """How a checkpoint ended. All but the first three mean that the chunk was dropped."""
+    """How a checkpoint ended. The chunk is durable, is LOCAL_ONLY on purpose, or was dropped for the reason given."""
 
     PUBLISHED = "published"
     ALREADY_DURABLE = "already durable"
@@ -163,7 +169,10 @@ class Checkpointer(Protocol):
         ...
 
     def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
-        """Count an admitted request as a use of its chunks. A new request also gives priority to unsaved chunks.
+        """Count an admitted request as a use of its chunks, which postpones their expiry.
+
+        Unless the request continues an earlier attempt, it also reuses them: those that are not durable yet get
+        priority, and dropped ones are queued again.
 
         Args:
             fingerprint: The model variant that runs the request.
@@ -218,8 +227,8 @@ class ChunkServer(Protocol):
 class JournalCursor:
     """Marks how much of the tiers' contents one router has received. Only the journal interprets its fields.
 
-    A new router gets a snapshot: the list of all objects, sent newest first in batches of one for each heartbeat. The
-    code calls such a batch a page, as in pagination. Each heartbeat also carries the changes since the previous one.
+    A new router gets a snapshot: the list of all objects, newest first. It is paginated, and a heartbeat carries at
+    most one page of it, which is unrelated to a page of KV cache. Each heartbeat also has the changes since the last.
 
     Attributes:
         version: The number of changes that the journal had recorded, up to the last one that the router knows.
@@ -238,7 +247,7 @@ class JournalReport:
     """One heartbeat's part of the tiers' contents.
 
     Attributes:
-        held: The objects that were added or removed, and those in this page of a snapshot.
+        held: The objects that entered or left each tier. Those in this page of a snapshot count as having entered.
         reset: Whether a new snapshot begins, so that the router must first forget all earlier reports.
         cursor: The cursor to use once the report has been sent.
     """
@@ -248,8 +257,8 @@ class JournalReport:
     cursor: JournalCursor
 
 
-class TierContents(Protocol):
-    """The contents of the RAM and SSD tiers, which heartbeats report to routers."""
+class Journal(Protocol):
+    """The record of which objects the RAM and SSD tiers hold, which heartbeats report to routers."""
 
     def report(self, cursor: JournalCursor | None, *, next_page: bool = True) -> JournalReport:
         """Return a bounded number of changes after `cursor` and, with `next_page`, the next page of its snapshot.
@@ -272,7 +281,7 @@ class KVStorage(Protocol):
     def peer_server(self) -> ChunkServer: ...
 
     @property
-    def journal(self) -> TierContents: ...
+    def journal(self) -> Journal: ...
 
     @property
     def volume_id(self) -> str:

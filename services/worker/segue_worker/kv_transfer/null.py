@@ -10,13 +10,13 @@ from segue.protocol.messages import GenerationRequest, TierCost
 from segue_worker.engines.base import CheckpointRange, KVConnector
 from segue_worker.kv_transfer.base import (
     DiskUsage,
+    Journal,
     JournalCursor,
     JournalReport,
     LoadedChunk,
     RestoreEnd,
     RestoreOutcome,
     RestorePlan,
-    TierContents,
 )
 
 
@@ -30,7 +30,7 @@ class NullStorage:
         self.restorer = _NullRestorer()
         self.checkpointer = _NullCheckpointer(engine)
         self.peer_server = _NullChunkServer()
-        self.journal: TierContents = _NullTierContents()
+        self.journal: Journal = _NullJournal()
 
     def disk_usage(self) -> DiskUsage:
         return DiskUsage(used=0, cap=0)
@@ -74,6 +74,6 @@ class _NullChunkServer:
         yield b""  # Never reached, but makes this method a generator.
 
 
-class _NullTierContents:
+class _NullJournal:
     def report(self, cursor: JournalCursor | None, *, next_page: bool = True) -> JournalReport:
         return JournalReport(held=(), reset=cursor is None, cursor=JournalCursor(version=0))

@@ -532,7 +532,7 @@ class VllmEngine(Engine):
         # Every loaded page stays pinned until the job starts, even if a later plan no longer needs it. So the ledger
         # must cover the finished loads (`job.loaded`), those under way (`job.loading`) and this one.
         loaded = Counter({group: len(indices) for group, indices in job.loaded.items()})
-        self._ledger.load(job.id, loaded + job.loading + counts)
+        self._ledger.reserve_restored(job.id, loaded + job.loading + counts)
 
         async def copy() -> None:
             try:

@@ -42,11 +42,20 @@ When job 1 ends, A and B stay reserved for job 2:
 Two kinds of page count for each job, even if the jobs have the same tokens:
 
 - A page that the job has yet to compute or restore, because vLLM can end up with two copies of it.
-- Sliding windows and recurrent state, which move on with their job. `host.block_usage` has their sizes.
+- Sliding windows and recurrent state, which move on with their job, and so take a bounded number of blocks.
 
 A job's count has two parts, which `GroupUsage.peak` computes for each cache group. Its own blocks are the most that it
 holds between steps. Its transient blocks are those beyond a sliding window that it holds only during a prefill step.
-Steps have a limited size, so one common headroom covers the transient blocks of all jobs.
+Steps have a limited size, so one common headroom covers the transient blocks of all jobs. If a step can take at most 8
+of them, three prefills with 5 own and 6 transient blocks each need 3 * 5 + min(3 * 6, 8) = 23 blocks. In all:
+
+    available = the pool
+                - the cached full-attention pages that jobs use, each counted once
+                - the private blocks, which are all other own blocks
+                - the headroom
+
+For each job, the engine calls `reserve`, `reserve_restored` before each load from storage, `start`, then `advance`,
+`mark_cached` and `grow` as the job runs, and finally `release`.
 
 Until vLLM starts a job, the worker has its cached and restored pages pinned, which protects them from eviction. But
 vLLM may evict a cached page just before the request to pin it arrives. The ledger then counts too little until that job
@@ -74,14 +83,14 @@ class _Progress:
 
     Attributes:
         computed: Tokens whose KV cache is in place.
-        reserved: The length of its input and its reserved output, in tokens.
+        reserved_end: The token position at which its reservation ends: its input plus its reserved output.
         prefilling: Whether it has yet to finish its prefill.
         started: Whether vLLM has started it. Until then, its cached and restored windows are pinned.
         restored_pages: The number of pages that were restored for it, by layer group name.
     """
 
     computed: int
-    reserved: int
+    reserved_end: int
     prefilling: bool = True
     started: bool = False
     restored_pages: Mapping[str, int] = field(default_factory=dict)
@@ -118,22 +127,24 @@ class BlockLedger:
         self._page_size = layout.groups[0].page_tokens
         self._windows = {group.name: group.window for group in layout.groups if group.window}  # In tokens.
 
-        # A cache group has the name of its layer group. One without a name is a ring buffer, which is never stored.
+        # A cache group has the name of its layer group. One without a name is a fixed-size buffer that each job
+        # overwrites as it runs, and that is never stored.
         stored = [group for group in usage.groups if group.name]
         full_attention = [group for group in stored if group.name not in self._windows]
         self._blocks_per_full_page = self._blocks_per_page(full_attention)
-        # A model that has only sliding windows reports its capacity in window pages.
+        # Heartbeats report the capacity in full-attention pages, or in window pages if a model has only those.
         self._blocks_per_reported_page = self._blocks_per_full_page or self._blocks_per_page(stored)
 
-        # The window at the end of a job's last chunk lies up to one chunk behind the window that the job is using.
-        self._blocks_per_passed_window = 0
+        # For `may_evict_windows`: the window at the end of a job's last chunk lies up to one chunk behind the window
+        # that the job is using. These are the blocks of the former that the job may have freed already.
+        self._freed_window_blocks_per_job = 0
         for group in stored:
             if group.name in layout.sparse_groups:
                 tokens = min(self._windows[group.name], layout.chunking.chunk_tokens)
-                self._blocks_per_passed_window += group.count * math.ceil(tokens / group.block_size)
+                self._freed_window_blocks_per_job += group.count * math.ceil(tokens / group.block_size)
 
         self._accounts: dict[int, _Account] = {}
-        self._ref_counts: Counter[bytes] = Counter()  # How many jobs use each cached page, by its key.
+        self._jobs_per_cached_page: Counter[bytes] = Counter()  # By page key.
         self._private_blocks = 0  # The own blocks of all jobs, without those of cached pages.
         self._transient_blocks = 0  # The sum over all jobs, which `BlockUsage.headroom` caps.
 
@@ -145,7 +156,7 @@ class BlockLedger:
     @property
     def available(self) -> int:
         """Blocks that no reservation covers. It is negative if jobs have lost the prefix that they were to share."""
-        cached_blocks = len(self._ref_counts) * self._blocks_per_full_page
+        cached_blocks = len(self._jobs_per_cached_page) * self._blocks_per_full_page
         headroom = self._usage.headroom(self._transient_blocks)
         return self._total_blocks - self._private_blocks - cached_blocks - headroom
 
@@ -153,9 +164,10 @@ class BlockLedger:
     def may_evict_windows(self) -> bool:
         """Whether too few blocks are available for each job to keep the window at the end of its last chunk.
 
-        That window is stored when the job ends, but no reservation covers it. See `host.retention`.
+        That window is stored when the job ends, but no reservation covers it. So if this is true, the engine stores
+        it at once, before vLLM reuses its blocks.
         """
-        return max(0, self.available) < len(self._accounts) * self._blocks_per_passed_window
+        return max(0, self.available) < len(self._accounts) * self._freed_window_blocks_per_job
 
     def max_sequence_tokens(self) -> int:
         """Return the length of the longest sequence that fits an empty ledger, whatever part of it is cached."""
@@ -164,14 +176,15 @@ class BlockLedger:
             # The worst case has a whole cached window pinned, and yet prefills from the first token.
             end = pages * self._page_size
             blocks = 0
+            fully_cached = _Progress(computed=end, reserved_end=end)
             for group in self._usage.groups:
-                pinned = self._pinned_blocks(group, _Progress(computed=end, reserved=end))
+                pinned = self._pinned_blocks(group, fully_cached)
                 own, transient = group.peak(0, end, prefilling=True, pinned=pinned)
                 blocks += group.count * (own + transient)
             return blocks > self._total_blocks
 
         total_pages = self._total_blocks // self._blocks_per_reported_page
-        # The index of the first length that is too long equals the number of lengths that fit.
+        # Binary search over 1, 2, 3, ... pages. The index of the first that is too long is the last count that fits.
         fitting_pages = bisect_left(range(1, total_pages + 1), True, key=is_too_long)
         # With speculative decoding, draft tokens take `lookahead_tokens` positions beyond the sequence.
         return max(0, fitting_pages * self._page_size - self._usage.lookahead_tokens)
@@ -182,20 +195,23 @@ class BlockLedger:
         Raises:
             AdmissionError: If it does not fit.
         """
-        account = _Account(_Progress(computed=len(cached) * self._page_size, reserved=tokens))
-        pages_of_other_jobs = sum(map(self._ref_counts.__contains__, cached))
+        account = _Account(_Progress(computed=len(cached) * self._page_size, reserved_end=tokens))
+        # Count the cached pages that other jobs have reserved already. `map` keeps that fast for a long prompt.
+        pages_of_other_jobs = sum(map(self._jobs_per_cached_page.__contains__, cached))
         shared_blocks = pages_of_other_jobs * self._blocks_per_full_page
         self._charge_if_fits(account, account.progress, already_reserved=shared_blocks)
         self._accounts[job] = account
-        self.mark_cached(job, cached)
+        self.mark_cached(job, cached)  # The charge has counted these pages as private.
 
     def grow(self, job: int, tokens: int) -> None:
         """Extend a job's sequence to `tokens` tokens, or raise `AdmissionError`."""
         account = self._accounts[job]
-        self._charge_if_fits(account, replace(account.progress, reserved=tokens))
+        self._charge_if_fits(account, replace(account.progress, reserved_end=tokens))
 
-    def load(self, job: int, pages: Mapping[str, int]) -> None:
-        """Cover all restored pages of a waiting job, counted by layer group name, or raise `AdmissionError`.
+    def reserve_restored(self, job: int, pages: Mapping[str, int]) -> None:
+        """Reserve the pages that a job restores before it starts, or raise `AdmissionError`.
+
+        `pages` has their total number so far, by layer group name.
 
         This usually costs nothing, because one window is already reserved. But a restore that lacks a chunk falls
         back to an earlier window, and the pages that it has loaded of the later window stay pinned too.
@@ -214,14 +230,14 @@ class BlockLedger:
     def advance(self, job: int, computed: int, *, prefilling: bool) -> None:
         """Record that a job has computed this many tokens, and has freed the windows and states before them."""
         account = self._accounts[job]
-        progress = _Progress(computed, account.progress.reserved, prefilling, started=True)
+        progress = _Progress(computed, account.progress.reserved_end, prefilling, started=True)
         own, transient = self._peak(progress)
         self._charge(account, progress, own, transient)
 
     def mark_cached(self, job: int, keys: Collection[bytes]) -> None:
         """Record that later requests will find these pages of a job in the prefix cache, so that each counts once."""
         self._accounts[job].cached_keys += keys
-        self._ref_counts.update(keys)
+        self._jobs_per_cached_page.update(keys)
         self._private_blocks -= len(keys) * self._blocks_per_full_page
 
     def release(self, job: int) -> None:
@@ -231,10 +247,15 @@ class BlockLedger:
         self._charge(account, account.progress, own=0, transient=0)
 
     def pages(self, cached_pages: int) -> Pages:
-        """Express the pool in full-attention pages, which routers convert to tokens, given how many are cached."""
+        """Express the pool in full-attention pages for a heartbeat, given how many pages the prefix cache has.
+
+                            cached                not cached
+        in a reservation    resident              reserved
+        available           resident, evictable   free
+        """
         total = self._total_blocks // self._blocks_per_reported_page
         available = max(0, self.available) // self._blocks_per_reported_page
-        cached_in_use = min(len(self._ref_counts), total - available)
+        cached_in_use = min(len(self._jobs_per_cached_page), total - available)
         evictable = min(available, max(0, cached_pages - cached_in_use))
         return Pages(
             total,
@@ -263,6 +284,7 @@ class BlockLedger:
         self._charge(account, progress, own, transient)
 
     def _charge(self, account: _Account, progress: _Progress, own: int, transient: int) -> None:
+        """Replace an account's progress and block counts, and adjust the totals by the difference."""
         self._private_blocks += own - account.own_blocks
         self._transient_blocks += transient - account.transient_blocks
         account.progress = progress
@@ -270,16 +292,17 @@ class BlockLedger:
         account.transient_blocks = transient
 
     def _unmark_cached(self, account: _Account) -> None:
+        """Undo `mark_cached`, so that all of the account's own blocks count as private again."""
         for key in account.cached_keys:
-            count = self._ref_counts.pop(key)
+            count = self._jobs_per_cached_page.pop(key)
             if count > 1:
-                self._ref_counts[key] = count - 1
+                self._jobs_per_cached_page[key] = count - 1
         self._private_blocks += len(account.cached_keys) * self._blocks_per_full_page
         account.cached_keys.clear()
 
     def _peak(self, progress: _Progress) -> tuple[int, int]:
         """Return the most own blocks and the most transient blocks of a job, over all cache groups."""
-        end = progress.reserved + self._usage.lookahead_tokens
+        end = progress.reserved_end + self._usage.lookahead_tokens
         total_own = 0
         total_transient = 0
         for group in self._usage.groups:
@@ -298,11 +321,14 @@ class BlockLedger:
         window = self._windows.get(group.name)
         if window is None or progress.started:
             return 0
-        blocks_per_page = stored_blocks(window, self._page_size, group.block_size)
+        stored_blocks_per_page = stored_blocks(window, self._page_size, group.block_size)
         cached_pages = math.ceil(min(progress.computed, window) / self._page_size)
-        restored_blocks = progress.restored_pages.get(group.name, 0) * blocks_per_page
-        # The blocks that are reserved for the prefill cover one restored window.
-        return cached_pages * blocks_per_page + max(0, restored_blocks - group.prefill_blocks)
+        cached_blocks = cached_pages * stored_blocks_per_page
+
+        # One restored window fits in the blocks that are reserved for the prefill anyway.
+        restored_blocks = progress.restored_pages.get(group.name, 0) * stored_blocks_per_page
+        extra_restored_blocks = max(0, restored_blocks - group.prefill_blocks)
+        return cached_blocks + extra_restored_blocks
 
     def _blocks_per_page(self, groups: Sequence[GroupUsage]) -> int:
         return sum(group.count * self._page_size // group.block_size for group in groups)

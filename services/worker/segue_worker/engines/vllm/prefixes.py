@@ -15,11 +15,16 @@ group has the pages of its last window. Recurrent state is a window of one token
 The tree has two outputs:
 
 - To advertise a prefix is to list it in heartbeats as reusable, until it is withdrawn. That happens at the end of each
-  chunk, and at a few positions inside chunks (`page_boundaries`).
+  chunk, and at a few likely ends of a shared prefix inside chunks, such as the prompt's end (`page_boundaries`).
 - To announce a chunk or tail is to return a `CheckpointRange` for it, which the checkpointer then stores.
 
-Each chunk is announced once for its full attention. Windows are stored only at some boundaries. At such a boundary, the
-chunks that the window spans are announced again `with_window`, unless an earlier boundary has covered them.
+Each chunk is announced once for its full attention. A model that also has windows stores them only at some boundaries,
+such as the prompt's last chunk and the end of the answer, and their layer groups are therefore called sparse. At such a
+boundary, the chunks that the window spans are announced `with_window`, unless an earlier boundary has covered them.
+With a window of two chunks, and a boundary at the end of chunk C:
+
+    the job completes   A   B   C                                D
+    announced           A   B   B with_window, C with_window     D
 
 The tree reads these parts of a `Job`, and writes only `indexed_pages`:
 
@@ -50,8 +55,8 @@ from segue_worker.engines.vllm.host.protocol import PageKeys
 from segue_worker.engines.vllm.job import Job
 from segue_worker.paging.advertised import AdvertisedPrefixes, page_boundaries
 
-# The sequence id of the ranges that `backfill` announces. No job has this id. Under a job's own id, the checkpointer
-# could mistake the ranges for ones that the job has restored, and would not capture them.
+# A range's sequence id is normally its job's id. Ranges that `PrefixTree.backfill` announces again get this one, which
+# no job has. Under the job's id, they could be mistaken for ones that it has restored, and would not be captured.
 _BACKFILL_ID = 0
 
 
@@ -66,7 +71,7 @@ class _Page:
         previous_chunk: The hash of the preceding full chunk, or the root hash.
         ends_chunk: Whether a full chunk ends here.
         hash: The hash of that chunk or tail. A tail's is empty until it is advertised or announced.
-        chunk_keys: The keys of a full chunk's pages, so that a later request need not compute them.
+        chunk_keys: The keys of a full chunk's pages, so that a later request need not hash them. Empty for a tail.
         children: The pages that follow it, by key.
         announced: Whether the chunk or tail was passed to the checkpointer, or came from storage.
     """
@@ -108,7 +113,7 @@ class PrefixTree:
     """The cached prefixes of one engine. Only `keys_of` may be called off the event loop.
 
     Attributes:
-        evicted_pages: Pages that vLLM has evicted, over all layer groups that are not sparse.
+        evicted_pages: The number of pages that vLLM has evicted, over all layer groups that are not sparse.
     """
 
     def __init__(self, info: EngineInfo) -> None:
@@ -122,14 +127,17 @@ class PrefixTree:
             group.name: math.ceil(group.window / info.page_size) if group.window else 0 for group in info.layout.groups
         }
         self._full_groups = [name for name, window in self._window_pages.items() if not window]
-        self._sparse_groups = info.layout.sparse_groups  # With the number of chunks that each window spans.
+        # The sparse groups, each with the number of chunks that its window spans. Without full attention there are
+        # none, because such a model stores its windows with every chunk.
+        self._sparse_groups = info.layout.sparse_groups
         self._cached: dict[str, set[bytes]] = {name: set() for name in self._window_pages}  # As the host has reported.
-        # The last page keys of the chunks whose windows were announced or restored, until they are evicted or dropped.
+        # The last page keys of the chunks whose windows were announced or restored. A key is removed if its page is
+        # evicted or its checkpoint fails, so that the window can be announced again.
         self._announced_windows: dict[str, set[bytes]] = {name: set() for name in self._sparse_groups}
 
         self._by_key: dict[bytes, _Page] = {}
         self._by_hash: dict[str, _Page] = {}
-        self._root_owners: dict[bytes, str] = {}  # By the key of each page without a parent.
+        self._root_owners: dict[bytes, str] = {}  # The tenant of each page without a parent, by its key.
         self._advertised = AdvertisedPrefixes(self._chunking.chunk_tokens)
 
     def __len__(self) -> int:
@@ -153,6 +161,7 @@ class PrefixTree:
         return 0
 
     def has_chunk(self, chunk_hash: str) -> bool:
+        """Return whether the prefix that ends with this chunk or tail is advertised."""
         return chunk_hash in self._advertised
 
     def changes_since(self, version: int | None) -> ResidencyUpdate:
@@ -177,7 +186,7 @@ class PrefixTree:
 
     def apply(self, cached: PageKeys, evicted: PageKeys) -> set[bytes]:
         """Apply the host's report, and return the keys of the pages that are new in every full-attention group."""
-        new = [set(cached.get(name, ())) - self._cached[name] for name in self._full_groups]
+        new_by_group = [set(cached.get(name, ())) - self._cached[name] for name in self._full_groups]
         for name, keys in cached.items():
             self._cached[name].update(keys)
         for name, keys in evicted.items():
@@ -185,22 +194,23 @@ class PrefixTree:
             self._cached[name].difference_update(gone)
             for key in gone:
                 self._evict(name, key)
-        return set.intersection(*new) if new else set()
+        return set.intersection(*new_by_group) if new_by_group else set()
 
     def extend(self, job: Job, *, restored: bool = False) -> list[CheckpointRange]:
         """Add the pages that a job has gained, and return the full chunks among them that need a checkpoint.
 
-        If the pages were `restored`, they are already in storage, so none is returned.
+        This advances `job.indexed_pages`. If the pages were `restored`, they are already in storage, so no chunk is
+        returned.
         """
-        stop = job.computed // self._page_size
-        if job.indexed_pages >= stop or job.purged:
+        computed_pages = job.computed // self._page_size
+        if job.indexed_pages >= computed_pages or job.purged:
             return []
 
         # An eviction may have removed pages that the job has added before, and the new pages need them as ancestors.
         # The tree always has a prefix of the job's pages, so a binary search finds the first missing one.
-        pages_in_tree = bisect_left(job.keys, True, hi=stop, key=lambda key: key not in self._by_key)
+        pages_in_tree = bisect_left(job.keys, True, hi=computed_pages, key=lambda key: key not in self._by_key)
         first = min(job.indexed_pages, pages_in_tree)
-        stop = self._first_gap(job.keys, first, stop)
+        stop = self._first_gap(job.keys, first, computed_pages)  # Only pages that the host has reported can be added.
 
         ranges: list[CheckpointRange] = []
         advertised_ends = page_boundaries(self._chunking, job.start, job.request.output_start)
@@ -217,7 +227,7 @@ class PrefixTree:
                 if page.ends_chunk or ends_restore:
                     page.announced = True
                 if ends_restore:
-                    self._mark_windows(page, restored=True)
+                    self._add_to_announced_windows(page, restored=True)
             elif page.ends_chunk:
                 ranges += self._announce_once(page, job, with_windows=job.stores_window_at(page.end))
         return ranges
@@ -231,14 +241,16 @@ class PrefixTree:
         """Return the indices among `pages` for which `extend` has work, so that a long cache hit costs little.
 
         These are the pages that are not in the tree, the last page, and any that ends a chunk or is to be advertised.
-        With 4 pages to a chunk, pages 0 to 11, and the first 10 in the tree, that is 3, 7, 10 and 11.
+        Take pages 0 to 11, of which 0 to 9 are in the tree, and 4 pages to a chunk. Pages 3 and 7 end a chunk, and
+        pages 10 and 11 are new, so these four are visited.
         """
         size = self._page_size
         pages_per_chunk = self._chunking.chunk_tokens // size
         visit_all_from = max(pages.start, min(pages_in_tree, pages.stop - 1))
 
-        first_chunk_end = (pages.start // pages_per_chunk + 1) * pages_per_chunk - 1
-        chunk_ends = range(first_chunk_end, visit_all_from, pages_per_chunk)
+        # Before that index, visit only these. The page that ends at token position `end` is `end // size - 1`.
+        last_page_of_first_chunk = (pages.start // pages_per_chunk + 1) * pages_per_chunk - 1
+        chunk_ends = range(last_page_of_first_chunk, visit_all_from, pages_per_chunk)
         advertised = (end // size - 1 for end in advertised_ends if pages.start < end // size <= visit_all_from)
         return sorted([*chunk_ends, *advertised, *range(visit_all_from, pages.stop)])
 
@@ -284,7 +296,7 @@ class PrefixTree:
         if page is None:
             return
         window = self._window_pages[group]
-        if not window:
+        if not window:  # Without this full-attention page, no longer prefix is reusable either.
             self._remove(page)
             return
 
@@ -329,12 +341,12 @@ class PrefixTree:
         Call this when the job has ended, or earlier if its windows could be evicted by then.
         """
         # Round down to a length at which a tail may end. In a model without tails, that is the end of a chunk.
-        pages_per_tail_step = self._chunking.tail_tokens // self._page_size
-        pages = job.indexed_pages // pages_per_tail_step * pages_per_tail_step
-        page = self._by_key.get(job.keys[pages - 1]) if pages else None
+        shortest_tail_pages = self._chunking.tail_tokens // self._page_size
+        page_count = job.indexed_pages - job.indexed_pages % shortest_tail_pages
+        page = self._by_key.get(job.keys[page_count - 1]) if page_count else None
         if page is None:
             return []
-        if self._has_windows(job.keys, pages):
+        if self._has_windows(job.keys, page_count):
             self._advertise(page)
         return self._announce_once(page, job, with_windows=True)
 
@@ -365,24 +377,24 @@ class PrefixTree:
 
     def _announce_once(self, page: _Page, job: Job, *, with_windows: bool) -> list[CheckpointRange]:
         """Announce the chunk or tail that ends with `page`, and optionally its windows, unless that was done before."""
-        pages = []
+        last_pages = []  # One for each chunk or tail to announce.
         if with_windows and self._has_windows(job.keys, page.end // self._page_size):
-            pages = self._mark_windows(page)
-        if not page.announced and page not in pages:
-            pages.append(page)
-        return [self._announce(page, job.id, job.assignment, job.owner) for page in pages]
+            last_pages = self._add_to_announced_windows(page)
+        if not page.announced and page not in last_pages:
+            last_pages.append(page)
+        return [self._announce(last_page, job.id, job.assignment, job.owner) for last_page in last_pages]
 
-    def _mark_windows(self, boundary: _Page, *, restored: bool = False) -> list[_Page]:
+    def _add_to_announced_windows(self, boundary: _Page, *, restored: bool = False) -> list[_Page]:
         """Record that the windows which end with the page `boundary` are announced, or were `restored`.
 
         Returns:
-            The last page of each chunk that these windows span, in order, unless its part was announced before.
+            The last page of each chunk that these windows span, in order, except those that were recorded before.
         """
-        newly_marked: set[_Page] = set()
+        added: set[_Page] = set()
         for name, window_chunks in self._sparse_groups.items():
             announced = self._announced_windows[name]
             first_chunk_start = boundary.end - window_chunks * self._chunking.chunk_tokens
-            # A chunk is marked only if its last `needed_pages` are cached. To be captured, it needs every page that a
+            # A chunk is added only if its last `needed_pages` are cached. To be captured, it needs every page that a
             # window can include. After a restore, its whole object is in storage, even if only one page was loaded.
             needed_pages = 1 if restored else self._window_pages[name]
 
@@ -390,11 +402,15 @@ class PrefixTree:
             while page and page.end > first_chunk_start:
                 if page.key not in announced and self._cached[name].issuperset(page.chunk_keys[-needed_pages:]):
                     announced.add(page.key)
-                    newly_marked.add(page)
+                    added.add(page)
                 page = self._by_hash.get(page.previous_chunk)
-        return sorted(newly_marked, key=lambda page: page.end)
+        return sorted(added, key=lambda page: page.end)
 
-    def _announce(self, page: _Page, sequence_id: int, assignment: AssignmentId, tenant: str) -> CheckpointRange:
+    def _announce(self, page: _Page, sequence_id: int, assignment: AssignmentId, owner: str) -> CheckpointRange:
+        """Mark the chunk or tail that ends with `page` as announced, and return its range.
+
+        The range is `with_window` if the page is in `_announced_windows`, so add it there first.
+        """
         self._ensure_hash(page)
         tokens = page.chunk_tokens()
         page.announced = True
@@ -402,7 +418,7 @@ class PrefixTree:
             sequence_id=sequence_id,
             assignment=assignment,
             fingerprint=self._fingerprint,
-            owner=tenant,
+            owner=owner,
             parent=page.previous_chunk,
             hash=page.hash,
             start=page.end - len(tokens),

@@ -4,6 +4,7 @@ Start with `checkpointer`, which runs the pipeline and draws a chunk's way from 
 
 - `queue`: the stage of each chunk, and the choice of which chunk goes next or is dropped.
 - `retries`: the cases in which a chunk that is not durable is enqueued again.
+- `prompts`: the record of which chunks each admitted request uses.
 - `capture`: the copy from the engine into the RAM tier.
 - `pacer`: the limit on upload bandwidth.
 - `recent`: the chunks that a drain uploads, on a worker that uploads only then.

@@ -3,11 +3,11 @@
 A checkpoint saves one chunk. `checkpointer` performs its four steps, and calls a `start_` method of the queue to get
 the next checkpoint for each. This module does no I/O and reads no clock.
 
-    step                      waiting stage         running stage
-    1  copy device to RAM     AWAITING_CAPTURE  →   CAPTURING
-    2  ask the catalog        AWAITING_LOOKUP   →   LOOKING_UP
-    3  write to S3            AWAITING_UPLOAD   →   UPLOADING
-    4  record in the catalog  UPLOADED          →   PUBLISHING
+    step                      waiting stage          running stage
+    1  copy device to RAM     AWAITING_CAPTURE   →   CAPTURING
+    2  ask the catalog        AWAITING_LOOKUP    →   LOOKING_UP
+    3  write to S3            AWAITING_UPLOAD    →   UPLOADING
+    4  record in the catalog  AWAITING_PUBLISH   →   PUBLISHING
 
 From any stage, a checkpoint can go to SETTLED, which means that its chunk is durable or has been dropped.
 
@@ -24,8 +24,10 @@ windows or recurrent state) have a checkpoint of their own, which is a child of 
                    ▲
                    └── window of chunk 1   Dropping the window affects nothing else.
 
-A chunk whose parent has been dropped is still captured before it is dropped too, so that RAM and the SSD get it. For
-the same reason, captures have their own limit, which a backlog of uploads cannot use up.
+A chunk whose parent has been dropped is still captured before it is dropped too, so that RAM and the SSD get it.
+
+**Limits.** Up to `max_pending` checkpoints wait for step 1, and as many again for steps 2 to 4 together. The limits are
+separate so that a backlog of uploads cannot keep new chunks out of RAM and the SSD.
 
 **Order.** S3 often cannot keep up with a GPU, so the queue prefers the chunks that have proved useful. A chunk is
 "reused" once it appears in the prompt of a later request.
@@ -67,16 +69,16 @@ class Stage(enum.Enum):
     LOOKING_UP = "looking up"
     AWAITING_UPLOAD = "awaiting upload"
     UPLOADING = "uploading"
-    UPLOADED = "uploaded"
+    AWAITING_PUBLISH = "uploaded"
     PUBLISHING = "publishing"
     SETTLED = "settled"
 
 
-_WAITING_STAGES = (Stage.AWAITING_CAPTURE, Stage.AWAITING_LOOKUP, Stage.AWAITING_UPLOAD, Stage.UPLOADED)
+_WAITING_STAGES = (Stage.AWAITING_CAPTURE, Stage.AWAITING_LOOKUP, Stage.AWAITING_UPLOAD, Stage.AWAITING_PUBLISH)
 _REQUEUE_STAGE = {
     Stage.LOOKING_UP: Stage.AWAITING_LOOKUP,
     Stage.UPLOADING: Stage.AWAITING_UPLOAD,
-    Stage.PUBLISHING: Stage.UPLOADED,
+    Stage.PUBLISHING: Stage.AWAITING_PUBLISH,
 }
 
 
@@ -175,7 +177,8 @@ class _WaitingList:
         self.lengths: Counter[str] = Counter()
 
     def __iter__(self) -> Iterator[Checkpoint]:
-        return chain.from_iterable(chain.from_iterable(self._tenants.values()))
+        ordered_sets = chain.from_iterable(self._tenants.values())
+        return chain.from_iterable(ordered_sets)
 
     def __contains__(self, checkpoint: Checkpoint) -> bool:
         by_priority = self._tenants.get(checkpoint.range.owner)
@@ -240,9 +243,9 @@ class CheckpointQueue:
     ) -> None:
         self.draining = False
         self._max_pending = max_pending
-        self._groups = frozenset(groups)
+        self._all_groups = frozenset(groups)
         self._sparse_groups = frozenset(sparse_groups or ())
-        self._window_chunks = max((sparse_groups or {}).values(), default=0)
+        self._longest_window_chunks = max((sparse_groups or {}).values(), default=0)
 
         self._pending: dict[str, Checkpoint] = {}  # By checkpoint key.
         # A checkpoint in any stage can also be in the list of AWAITING_CAPTURE, to be captured again (see `enqueue`).
@@ -268,7 +271,7 @@ class CheckpointQueue:
 
     def groups_of(self, checkpoint: Checkpoint) -> frozenset[str]:
         """Return the layer groups that a checkpoint saves."""
-        return self._sparse_groups if checkpoint.is_window else self._groups - self._sparse_groups
+        return self._sparse_groups if checkpoint.is_window else self._all_groups - self._sparse_groups
 
     def enqueue(self, token_range: CheckpointRange, now: float, *, is_window: bool = False) -> list[Settlement]:
         """Queue a chunk or its window at the time `now`, in seconds. A full queue drops it, or another checkpoint."""
@@ -292,7 +295,8 @@ class CheckpointQueue:
         if awaiting_capture.lengths.total() <= self._max_pending:
             return []
 
-        victim = awaiting_capture.last_of(_longest_backlog(awaiting_capture.lengths, newcomer=token_range.owner))
+        owner = _longest_backlog(awaiting_capture.lengths, newcomer=token_range.owner)
+        victim = awaiting_capture.last_of(owner)
         awaiting_capture.remove(victim)
         if victim.stage is not Stage.AWAITING_CAPTURE:
             return []  # It loses only its repeated capture.
@@ -304,8 +308,8 @@ class CheckpointQueue:
         """Return whether a checkpoint is in the queue, or is remembered as durable."""
         return key in self._pending or key in self._durable_keys
 
-    def note_reuse(self, key: str) -> None:
-        """Give priority to a checkpoint, whether it is pending or is enqueued later."""
+    def mark_reused(self, key: str) -> None:
+        """Mark one checkpoint as reused, which gives it priority, whether it is pending or is enqueued later."""
         self._reused_keys[key] = None
         checkpoint = self._pending.get(key)
         if checkpoint is not None:
@@ -319,7 +323,7 @@ class CheckpointQueue:
         """Whether no chunk is pending or remembered as dropped."""
         return not self._pending and not self._dropped_keys
 
-    def mark_reused(self, prompt_hashes: Sequence[str]) -> list[str]:
+    def mark_prompt_reused(self, prompt_hashes: Sequence[str]) -> list[str]:
         """Mark a new prompt's chunks as reused, up to the last one that is unsaved: pending or dropped.
 
         The last unsaved windows are marked too, as many as a restore needs. If chunks 1 to 5 are durable, dropped,
@@ -336,10 +340,10 @@ class CheckpointQueue:
         if self._sparse_groups:
             last_to_first = (checkpoint_key(chunk_hash, is_window=True) for chunk_hash in reversed(prompt_hashes))
             unsaved_windows = filter(self._is_pending_or_dropped, last_to_first)
-            keys += islice(unsaved_windows, self._window_chunks)
+            keys += islice(unsaved_windows, self._longest_window_chunks)
 
         for key in keys:
-            self.note_reuse(key)
+            self.mark_reused(key)
         return [key for key in keys if key in self._dropped_keys]
 
     def _is_pending_or_dropped(self, key: str) -> bool:
@@ -377,11 +381,12 @@ class CheckpointQueue:
             return self.settle(checkpoint, Outcome.PARENT_DROPPED)
         self._move(checkpoint, Stage.AWAITING_LOOKUP)
 
-        captured = [self._waiting[stage] for stage in (Stage.AWAITING_UPLOAD, Stage.AWAITING_LOOKUP, Stage.UPLOADED)]
-        if sum(waiting.lengths.total() for waiting in captured) <= self._max_pending:
+        later_stages = (Stage.AWAITING_UPLOAD, Stage.AWAITING_LOOKUP, Stage.AWAITING_PUBLISH)
+        later_lists = [self._waiting[stage] for stage in later_stages]
+        if sum(waiting.lengths.total() for waiting in later_lists) <= self._max_pending:
             return []
 
-        backlogs = sum((waiting.lengths for waiting in captured), Counter[str]())
+        backlogs = sum((waiting.lengths for waiting in later_lists), Counter[str]())
         owner = _longest_backlog(backlogs, newcomer=checkpoint.range.owner)
         # Only the end of a prefix is dropped, since any other chunk would take its descendants with it.
         # If the tenant has no such chunk waiting, the checkpoint that has just been captured is dropped.
@@ -406,8 +411,7 @@ class CheckpointQueue:
         batch = [first]
         while len(batch) < max_chunks:
             children = (child for child in batch[-1].children if child.stage is Stage.AWAITING_LOOKUP)
-            # A window would end the chain, so chunks go first. Where a prefix branches, follow the reused branch.
-            child = min(children, key=lambda child: (child.is_window, not child.reused), default=None)
+            child = min(children, key=_lookup_order, default=None)
             if child is None:
                 break
             self._move(child, Stage.LOOKING_UP)
@@ -445,14 +449,14 @@ class CheckpointQueue:
         if not checkpoint.settled:
             checkpoint.record = record
             checkpoint.waiting_since = now
-            self._move(checkpoint, Stage.UPLOADED)
+            self._move(checkpoint, Stage.AWAITING_PUBLISH)
 
     def start_publish(self, max_chunks: int) -> list[Checkpoint]:
         """Take uploaded chunks of one model whose parents have left the queue or come earlier in the batch."""
         batch: dict[str, Checkpoint] = {}
         fingerprint = ""
-        parents_first = sorted(self._waiting[Stage.UPLOADED], key=lambda other: (other.range.start, other.is_window))
-        for checkpoint in parents_first:
+        uploaded = sorted(self._waiting[Stage.AWAITING_PUBLISH], key=parents_first)
+        for checkpoint in uploaded:
             waits_for_parent = checkpoint.parent_key in self._pending and checkpoint.parent_key not in batch
             is_of_other_model = bool(batch) and checkpoint.range.fingerprint != fingerprint
             if waits_for_parent or is_of_other_model:
@@ -512,13 +516,17 @@ class CheckpointQueue:
 
             if outcome.durable:
                 self._durable_keys[checkpoint.key] = None
-            elif outcome is not Outcome.LOCAL_ONLY and checkpoint.key not in self._durable_keys:
-                # Two cases are excluded, and leave the descendants alone. LOCAL_ONLY is intended and is not a drop.
-                # A chunk that was durable before it was enqueued again is still in S3.
+            elif self._counts_as_dropped(checkpoint, outcome):
                 self._dropped_keys[checkpoint.key] = None
                 to_settle += ((child, Outcome.PARENT_DROPPED) for child in checkpoint.children)
             checkpoint.children = {}
         return settlements
+
+    def _counts_as_dropped(self, checkpoint: Checkpoint, outcome: Outcome) -> bool:
+        """Return whether a checkpoint that has ended without becoming durable takes its descendants with it."""
+        if outcome is Outcome.LOCAL_ONLY:
+            return False  # It was kept out of S3 on purpose.
+        return checkpoint.key not in self._durable_keys  # If it was durable before it was enqueued, it still is.
 
     def forget_all_durable(self) -> None:
         """Forget which chunks are durable, after some have been deleted from S3."""
@@ -530,7 +538,10 @@ class CheckpointQueue:
             self._durable_keys.pop(checkpoint_key(chunk_hash, is_window), None)
 
     def _take(self, stage: Stage, *, reused_only: bool = False) -> Checkpoint | None:
-        """Remove and return the next checkpoint that waits in a stage. `reused_only` applies only in a drain."""
+        """Remove and return the next checkpoint in a stage's waiting list, without changing its stage.
+
+        Pass `reused_only` only in a drain.
+        """
         waiting = self._waiting[stage]
         checkpoint = None
         if self.draining:
@@ -543,7 +554,10 @@ class CheckpointQueue:
         return checkpoint
 
     def _move(self, checkpoint: Checkpoint, stage: Stage) -> None:
-        """Change a checkpoint's stage. Only settling also cancels a repeated capture that it is waiting for."""
+        """Change a checkpoint's stage, and take it from the old stage's waiting list to the new one's, if any.
+
+        A repeated capture that it is waiting for is cancelled only if it is settled.
+        """
         for waiting_stage, waiting in self._waiting.items():
             must_leave = waiting_stage is checkpoint.stage or stage is Stage.SETTLED
             if must_leave and checkpoint in waiting:
@@ -555,6 +569,24 @@ class CheckpointQueue:
             self._waiting[stage].add(checkpoint)
 
 
+def parents_first(checkpoint: Checkpoint) -> tuple[int, int]:
+    """Return a sort key that orders checkpoints by position, and puts each chunk before its own window."""
+    return checkpoint.range.start, 1 if checkpoint.is_window else 0
+
+
+def _lookup_order(child: Checkpoint) -> int:
+    """Rank the children with which a lookup could continue its chain. The lowest is chosen.
+
+    A window would end the chain, so chunks go first. Where a prefix branches, the reused branch is followed.
+    """
+    if not child.is_window:
+        return 0 if child.reused else 1
+    return 2 if child.reused else 3
+
+
 def _longest_backlog(backlogs: Counter[str], *, newcomer: str) -> str:
     """Return the tenant with the longest backlog. A tie goes against the tenant whose chunk has just been added."""
-    return max(backlogs, key=lambda owner: (backlogs[owner], owner == newcomer))
+    longest = max(backlogs, key=lambda owner: backlogs[owner])
+    if newcomer in backlogs and backlogs[newcomer] == backlogs[longest]:
+        return newcomer
+    return longest

@@ -73,7 +73,7 @@ async def test_uploads_that_are_never_published_are_deleted(start_worker, catalo
     worker = await start_worker()
     with patch.object(CheckpointQueue, "start_publish", return_value=[]):
         worker.prefill()
-        await until(lambda: stages(worker) == [Stage.UPLOADED] * PROMPT_CHUNKS)
+        await until(lambda: stages(worker) == [Stage.AWAITING_PUBLISH] * PROMPT_CHUNKS)
         await worker.checkpointer.report_abandoned()
         assert not catalog.servicer.publisher.abandoned
         await (expire_all(worker) if end == "timeout" else worker.aclose())
@@ -114,7 +114,7 @@ async def test_a_chunk_whose_objects_are_collected_before_its_publication_is_upl
     worker = await start_worker()
     with patch.object(CheckpointQueue, "start_publish", return_value=[]):
         ranges = worker.prefill(PROMPT[:512])
-        await until(lambda: stages(worker) == [Stage.UPLOADED] * 2)
+        await until(lambda: stages(worker) == [Stage.AWAITING_PUBLISH] * 2)
         await catalog.store.remove(next(key for key in await chunk_objects(catalog) if ranges[0].hash in key))
     ranges += worker.prefill(PROMPT[:256])
     await worker.wait_idle()
@@ -126,7 +126,7 @@ async def test_the_backoff_does_not_grow_with_each_chunk_of_a_prefix_that_lost_i
     worker = await start_worker()
     with patch.object(CheckpointQueue, "start_publish", return_value=[]):
         ranges = worker.prefill()
-        await until(lambda: stages(worker) == [Stage.UPLOADED] * PROMPT_CHUNKS)
+        await until(lambda: stages(worker) == [Stage.AWAITING_PUBLISH] * PROMPT_CHUNKS)
         # Another worker has uploaded the same bytes and given up on them.
         await worker.checkpointer._catalog.abandon(worker.model.fingerprint, list(await chunk_objects(catalog)))
         await catalog.servicer.upkeep.discard_abandoned()
@@ -149,7 +149,7 @@ async def test_uploads_continue_while_a_publication_waits_for_its_first_retry(st
         worker.prefill(PROMPT[:256])
         await until(lambda: worker.counts.checkpoint.errors["catalog"])
         worker.prefill(random_tokens(4_096))
-        await until(lambda: stages(worker) == [Stage.UPLOADED] * (1 + 4_096 // 256))
+        await until(lambda: stages(worker) == [Stage.AWAITING_PUBLISH] * (1 + 4_096 // 256))
 
 
 # The fifth chunk is a tail of 64 tokens, whose prefill takes 64 ms or 6.4 ms.

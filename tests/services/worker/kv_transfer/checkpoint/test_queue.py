@@ -103,7 +103,7 @@ class QueueMachine(RuleBasedStateMachine):
 
     @rule(path=st.text("ab", min_size=1, max_size=5))
     def reuse(self, path):
-        self.queue.mark_reused([path[:length] for length in range(1, len(path) + 1)])
+        self.queue.mark_prompt_reused([path[:length] for length in range(1, len(path) + 1)])
 
     @rule()
     def start_upload(self):
@@ -225,16 +225,16 @@ def test_dropping_a_repeated_range_of_a_durable_chunk_drops_no_descendant():
 def test_a_full_queue_drops_the_ends_of_prefixes_that_were_not_reused():
     queue = CheckpointQueue(max_pending=4, groups=GROUPS)
     add(queue, "a", "aa", "b", "bb")
-    queue.mark_reused(["a", "aa"])
+    queue.mark_prompt_reused(["a", "aa"])
     assert hashes(add(queue, "c", "d", "e")) == ["bb", "b", "c"]
-    assert queue.mark_reused(["c", "cc"]) == ["c"]
+    assert queue.mark_prompt_reused(["c", "cc"]) == ["c"]
     assert hashes(add(queue, "c")) == ["d"]
 
 
 def test_a_queue_that_is_full_of_reused_chunks_still_captures_new_ones():
     queue = CheckpointQueue(max_pending=2, groups=GROUPS)
     add(queue, "a", "aa")
-    queue.mark_reused(["a", "aa"])
+    queue.mark_prompt_reused(["a", "aa"])
     assert enqueue(queue, "b") == enqueue(queue, "bb") == []
     assert hashes(iter(queue.start_capture, None)) == ["b", "bb"]
 
@@ -251,7 +251,7 @@ def test_a_chunk_that_is_announced_again_is_captured_again_without_losing_its_st
 def test_only_the_shared_part_of_a_prompt_is_reused_and_never_times_out():
     queue = CheckpointQueue(max_pending=10, groups=GROUPS)
     add(queue, "a", "aa")
-    queue.mark_reused(["a", "ab"])
+    queue.mark_prompt_reused(["a", "ab"])
     add(queue, "ab")
     assert hashes(queue.overdue(now=59, timeout_s=60)) == []
     assert hashes(queue.overdue(now=float("inf"), timeout_s=60)) == ["aa", "ab"]
@@ -271,7 +271,7 @@ def flooded_queue(max_pending: int, *, captured: bool, reused: bool):
 
     put(*FLOOD, owner="flood")
     if reused:
-        queue.mark_reused(FLOOD)
+        queue.mark_prompt_reused(FLOOD)
     return queue, put
 
 
@@ -301,8 +301,8 @@ def test_tenants_are_served_round_robin_but_a_drain_saves_reused_chunks_first(ca
 def test_in_a_drain_other_uploads_wait_for_one_attempt_at_a_reused_chunk(end: str):
     queue = CheckpointQueue(max_pending=10, groups=GROUPS)
     add(queue, "a", "b", "c")
-    queue.mark_reused(["b"])
-    queue.mark_reused(["c"])
+    queue.mark_prompt_reused(["b"])
+    queue.mark_prompt_reused(["c"])
     queue.draining = True
     first, last = iter(queue.start_upload, None)
     assert hashes([first, last]) == ["b", "c"]
@@ -324,7 +324,7 @@ def test_a_reused_chunk_that_is_stuck_before_its_upload_holds_up_no_other_in_a_d
     queue = CheckpointQueue(max_pending=10, groups=GROUPS)
     add(queue, "a")
     enqueue(queue, "b")
-    queue.mark_reused(["b"])
+    queue.mark_prompt_reused(["b"])
     queue.draining = True
     stuck = queue.pending()[-1]
     all_steps = (queue.start_capture, lambda: queue.finish_capture(stuck), lambda: queue.start_lookup(max_chunks=1))

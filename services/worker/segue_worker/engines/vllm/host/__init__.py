@@ -19,6 +19,8 @@ is a process of its own, and otherwise the only rank may be part of the host.
     model         host, ranks      Whether and how a model's KV cache can be stored.
     connector     host, ranks      The KV connector, and the sockets between the host and the ranks.
     rank          ranks            Finds the bytes of each block, and copies them.
+    selftest      ranks            Checks at startup that a copy moves exactly a page's bytes.
+    step_barrier  ranks            Makes copies wait for the end of their steps on the GPU.
     device_copy   ranks            Moves bytes between the device and RAM.
     internals     host, ranks      Every use of vLLM's internals.
 """

@@ -35,24 +35,25 @@ from segue_worker.engines.vllm.host.internals.names import overrides
 from segue_worker.engines.vllm.host.model import unstorable
 from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, MapMemory, ModelDescription, StartFailed
-from segue_worker.engines.vllm.host.rank import RankCache, StepFence
+from segue_worker.engines.vllm.host.rank import RankCache
+from segue_worker.engines.vllm.host.step_barrier import StepBarrier
 
 _SOCKET = "ranks"
 _CONNECT_TIMEOUT_S = 10.0  # The ranks have already connected when the host accepts them.
 
 
-@overrides(adds=("_fence",))
+@overrides(adds=("_step_barrier",))
 class SegueConnector(PassiveConnector):
     """Serves copies in a rank. In the scheduler, it makes vLLM wait for their blocks instead of preempting.
 
-    Its per-step hooks only mark on the GPU's stream where each forward pass and each step ends. The `StepFence` uses
+    Its per-step hooks only mark on the GPU's stream where each forward pass and each step ends. The `StepBarrier` uses
     these marks to keep a copy from reading a block before its step has written it.
     """
 
     has_pending_block_frees: Callable[[], bool]  # The host sets this on the scheduler's instance.
     # Only a rank's instance has these.
     rank_cache: RankCache
-    _fence: StepFence | None = None
+    _step_barrier: StepBarrier | None = None
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         connection = socket.socket(socket.AF_UNIX)
@@ -64,12 +65,12 @@ class SegueConnector(PassiveConnector):
             host.send(StartFailed(str(error)))  # vLLM would bury an exception's text in its own.
             return
         self.rank_cache = cache
-        self._fence = cache.fence
+        self._step_barrier = cache.step_barrier
         threading.Thread(target=_RankServer(host, cache).start, name="kv-setup", daemon=True).start()
 
     def finish_forward(self) -> None:
-        if self._fence:
-            self._fence.forward_queued()
+        if self._step_barrier:
+            self._step_barrier.forward_queued()
 
     def start_load_kv(self, *args: Any, **kwargs: Any) -> None:
         # The older model runner calls this after its forward pass, and never calls `finish_forward`.
@@ -77,8 +78,8 @@ class SegueConnector(PassiveConnector):
             self.finish_forward()
 
     def wait_for_save(self) -> None:  # vLLM calls this after it has queued the draft model.
-        if self._fence:
-            self._fence.step_queued()
+        if self._step_barrier:
+            self._step_barrier.step_queued()
 
 
 def zero_blocks(_rank: Any, blocks: Sequence[int]) -> None:

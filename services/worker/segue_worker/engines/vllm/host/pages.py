@@ -5,19 +5,24 @@ of the worker's requests. A load copies pages from the worker's RAM tier to the 
 
 The worker's commands name pages, and vLLM manages blocks. In the simplest model a page is one block. But vLLM may split
 a layer group into several KV cache groups, whose blocks may be shorter than a page. Take pages of 32 tokens, and the
-page whose key (a hash of all tokens up to its end) is K. A block's hash is K and the offset of the block's last token:
+page whose key (a hash of all tokens up to its end) is K. A block's hash is K followed by the offset of the block's last
+token in the page, written here as K|31:
 
     layer group   vLLM's cache group   tokens per block   the page's blocks, each as a `BlockName`
-    full          0                    32                 (0, K + 31)
-    window        1                    16                 (1, K + 15), (1, K + 31)
-    window        2                    16                 (2, K + 15), (2, K + 31)
+    full          0                    32                 (0, K|31)
+    window        1                    16                 (1, K|15), (1, K|31)
+    window        2                    16                 (2, K|15), (2, K|31)
 
-So the `PageKeys` {"full": [K], "window": [K]} stand for five blocks. A block can be protected in three ways:
+Commands list page keys by layer group (`PageKeys`), so {"full": [K], "window": [K]} stands for these five blocks.
 
-    state          effect                                                  ends
-    pinned         it has a reference, so vLLM cannot reuse it             with the job's `release`, or the copy
-    kept           `discard` skips it, but vLLM may evict it as usual      when it is evicted
-    evicted last   vLLM reuses it only if no other block is free           with the job's next window or `release`
+A window is the pages that a sliding-window or recurrent layer group needs to continue from one position. vLLM caches
+them at every position, so after each step `server` calls `discard` for those that no later request is likely to use.
+A block can be protected in three ways:
+
+    state          set by            effect                                             ends
+    pinned         `pin`, or a copy  it has a reference, so vLLM cannot reuse it        with `release`, or the copy
+    kept           `pin`, `keep`     `discard` skips it, but vLLM may evict it          when it is evicted
+    evicted last   `defer_eviction`  vLLM reuses it only if no other block is free      with the next call, or `release`
 
 vLLM enters a block into its prefix cache when it schedules the step that will fill it:
 
@@ -53,7 +58,7 @@ class BlockPool(Protocol):
     """
 
     def names(self, cache_group: int, key: bytes) -> list[BlockName]:
-        """Return the names of a page's stored blocks in one cache group, in token order."""
+        """Return a page's block names in one cache group, in token order, except blocks before its window."""
 
     def find(self, name: BlockName) -> int | None:
         """Return the block that a new request would reuse."""
@@ -102,7 +107,7 @@ class Copy:
 
 
 @dataclass(frozen=True, slots=True)
-class _PendingCopy:
+class _StartedCopy:
     """A copy that the ranks are making, with its layer groups and the blocks that are pinned for it."""
 
     command: Load | Capture
@@ -127,14 +132,14 @@ class PageCache:
         self._cache_groups = cache_groups
 
         self._pinned: defaultdict[int, list[int]] = defaultdict(list)  # Blocks, by job.
-        self._may_have_gaps: set[int] = set()  # Jobs whose pinned blocks may not add up to a cache hit.
+        self._jobs_with_unverified_pins: set[int] = set()  # Their pinned blocks may not add up to a cache hit.
 
         self._kept: set[int] = set()  # Cached blocks from which some request has started, or is likely to.
         self.evicted_last: dict[int, int] = {}
-        self._windows: dict[int, list[int]] = {}  # The blocks of each job's latest call to `evict_last`.
+        self._deferred_windows: dict[int, list[int]] = {}  # The blocks of each job's latest `defer_eviction`.
 
-        self._waiting: deque[Load | Capture] = deque()  # Copies that have not begun, and hold no blocks.
-        self._copies: deque[_PendingCopy] = deque()  # Copies that have begun, oldest first.
+        self._waiting_copies: deque[Load | Capture] = deque()  # They hold no blocks yet.
+        self._started_copies: deque[_StartedCopy] = deque()  # Oldest first.
 
         self._filled: set[int] = set()  # Cached blocks whose KV cache has been written.
         self._unfilled: dict[int, BlockName] = {}  # Cached blocks that `take_unfilled` has not returned yet.
@@ -147,20 +152,21 @@ class PageCache:
         found = self._find(command.pages)
         blocks = [block for block in found if block is not None]
         if len(blocks) < len(found):
-            self._may_have_gaps.add(command.job)
+            self._jobs_with_unverified_pins.add(command.job)
         self._kept.update(blocks)
         self.pin_blocks(command.job, blocks)
 
     def pin_blocks(self, job: int, blocks: Sequence[int]) -> None:
+        """Pin blocks by id until the job's `release`. Unlike `pin`, this does not mark them as kept."""
         self._pool.pin(blocks)
         self._pinned[job] += blocks
 
     def release(self, job: int) -> None:
-        """Unpin all of a job's blocks."""
-        self._may_have_gaps.discard(job)
+        """Unpin all of a job's blocks, and end its `defer_eviction`. The blocks stay in the prefix cache."""
+        self._jobs_with_unverified_pins.discard(job)
         # The worker has yet to capture the job's last window, so vLLM should evict it after the job's other blocks. The
         # window may be free already. It is pinned only so that `unpin` can give it a new place in the eviction order.
-        window = self._stop_evicting_last(job)
+        window = self._stop_deferring_eviction(job)
         self._pool.pin(window)
         self._pool.unpin(window + self._pinned.pop(job, []))
 
@@ -171,14 +177,14 @@ class PageCache:
         end. So pinned blocks can be useless if `pin` has found a page missing, or if a restore has failed before it
         loaded the window. Only in these jobs is the costly `find_reusable` called, which returns the blocks of the hit.
         """
-        if job not in self._may_have_gaps:
+        if job not in self._jobs_with_unverified_pins:
             return
         reusable = find_reusable()
         pinned = self._pinned[job]
         self._pool.unpin([block for block in pinned if block not in reusable])
         self._pinned[job] = [block for block in pinned if block in reusable]
 
-    # --- Sliding windows and recurrent state: `retention` decides which to keep ---
+    # --- Sliding windows and recurrent state ---
 
     def keep(self, pages: PageKeys) -> None:
         """Protect these pages from `discard`, though not from eviction. Pages that are not cached are skipped."""
@@ -187,20 +193,20 @@ class PageCache:
     def discard(self, pages: PageKeys) -> None:
         """Remove pages from the prefix cache, so that vLLM reuses their blocks first, unless they were ever kept."""
         blocks = [block for block in self._find(pages) if block is not None and block not in self._kept]
-        # Pin and unpin only to reorder: a free block gets a new place in the eviction order when it is freed again.
+        # Pin and unpin only to reorder. When vLLM frees a block that is not cached, it puts it first in line for reuse.
         self._pool.pin(blocks)
         self._pool.evict(blocks)
         self._pool.unpin(blocks)
 
-    def evict_last(self, job: int, pages: PageKeys) -> None:
-        """Have a job's window evicted last, in place of its previous one, until the job is released."""
-        self._stop_evicting_last(job)
-        self._windows[job] = [block for block in self._find(pages) if block is not None]
-        self.evicted_last.update(dict.fromkeys(self._windows[job], job))
+    def defer_eviction(self, job: int, pages: PageKeys) -> None:
+        """Have vLLM evict a job's latest window last, in place of its previous one, until the job is released."""
+        self._stop_deferring_eviction(job)
+        self._deferred_windows[job] = [block for block in self._find(pages) if block is not None]
+        self.evicted_last.update(dict.fromkeys(self._deferred_windows[job], job))
 
-    def _stop_evicting_last(self, job: int) -> list[int]:
-        """Undo a job's `evict_last`, and return its blocks, except any that another job has asked for since."""
-        blocks = [block for block in self._windows.pop(job, ()) if self.evicted_last.get(block) == job]
+    def _stop_deferring_eviction(self, job: int) -> list[int]:
+        """Undo a job's `defer_eviction`, and return its blocks, except any that another job has asked for since."""
+        blocks = [block for block in self._deferred_windows.pop(job, ()) if self.evicted_last.get(block) == job]
         for block in blocks:
             del self.evicted_last[block]
         return blocks
@@ -226,27 +232,27 @@ class PageCache:
     # --- Copies, which finish in the order in which they began ---
 
     def queue_copy(self, command: Load | Capture) -> None:
-        self._waiting.append(command)
+        self._waiting_copies.append(command)
 
-    def begin_copies(self, unreserved_blocks: Callable[[], int]) -> Iterator[Copy | Copied]:
+    def begin_copies(self, count_unreserved_blocks: Callable[[], int]) -> Iterator[Copy | Copied]:
         """Begin the waiting copies, in order, until one has to go on waiting.
 
-        Admission reserves no blocks for captures, so copies may pin only the `unreserved_blocks()` that no running job
-        needs. A copy that needs more waits until the earlier copies have finished. If it then still needs more, a
-        capture goes ahead and briefly delays the jobs, and a load is answered with nothing copied.
+        Admission reserves no blocks for captures, so copies may pin only the blocks that no running job needs, which
+        `count_unreserved_blocks` counts. A copy that needs more waits until the earlier copies have finished. If it
+        then still needs more, a capture goes ahead and briefly delays the jobs, and a load ends with nothing copied.
 
         Yields:
             A `Copy` to send to the ranks, or the worker's answer `Copied` if a command ends without copying anything.
         """
-        while self._waiting and len(self._copies) < _MAX_STARTED_COPIES:
-            command = self._waiting[0]
+        while self._waiting_copies and len(self._started_copies) < _MAX_STARTED_COPIES:
+            command = self._waiting_copies[0]
             if isinstance(command, Load):
-                outcome = self._begin_load(command, unreserved_blocks())
+                outcome = self._begin_load(command, count_unreserved_blocks())
             else:
-                outcome = self._begin_capture(command, unreserved_blocks())
+                outcome = self._begin_capture(command, count_unreserved_blocks())
             if outcome is None:  # The command must wait for blocks.
                 return
-            self._waiting.popleft()
+            self._waiting_copies.popleft()
             yield outcome
 
     def finish_copy(self, error: str = "") -> Copied:
@@ -254,23 +260,24 @@ class PageCache:
 
         The pages of a successful load enter the prefix cache, and stay pinned for the load's job.
         """
-        copy = self._copies.popleft()
+        copy = self._started_copies.popleft()
         if not error and isinstance(copy.command, Load):
             for name, block in copy.blocks.items():
                 if self._pool.find(name) is None:  # Otherwise use the block that another load or job has filled.
                     self._insert_filled(name, block)
                 self._changed[name] = None
-            self._may_have_gaps.add(copy.command.job)
+            # These pages are useless if the restore fails before it has loaded the window that follows them.
+            self._jobs_with_unverified_pins.add(copy.command.job)
             self.pin(Pin(copy.command.job, copy.command.pages))
 
         self._pool.unpin(list(copy.blocks.values()))
         return Copied(copy.command.id, groups=() if error else copy.groups, error=error)
 
     def is_copying(self) -> bool:
-        return bool(self._copies)
+        return bool(self._started_copies)
 
     def is_loading(self, job: int) -> bool:
-        commands = (*self._waiting, *(copy.command for copy in self._copies))
+        commands = (*self._waiting_copies, *(copy.command for copy in self._started_copies))
         return any(isinstance(command, Load) and command.job == job for command in commands)
 
     def _insert_filled(self, name: BlockName, block: int) -> None:
@@ -283,11 +290,11 @@ class PageCache:
         """Return a `Copy` if the load begins, an empty `Copied` if it is given up, or None if it must wait."""
         names = self._names(command.pages)
         if len(names) > unreserved_blocks:
-            if self._copies:
+            if self._started_copies:
                 return None  # The earlier copies may free blocks.
             return Copied(command.id, groups=())
         blocks = dict(zip(names, self._pool.allocate(len(names)), strict=True))
-        return self._begin(_PendingCopy(command, tuple(command.pages), blocks))
+        return self._begin(_StartedCopy(command, tuple(command.pages), blocks))
 
     def _begin_capture(self, command: Capture, unreserved_blocks: int) -> Copy | Copied | None:
         """Return a `Copy` if the capture begins, an empty `Copied` if its pages are gone, or None if it must wait."""
@@ -302,20 +309,23 @@ class PageCache:
             return Copied(command.id, groups=())
 
         # Pinning a block that a job is using takes nothing from the pool.
-        if self._copies and self._pool.count_unused(blocks.values()) > max(0, unreserved_blocks):
+        if self._started_copies and self._pool.count_unused(blocks.values()) > max(0, unreserved_blocks):
             return None
         self._pool.pin(list(blocks.values()))
-        return self._begin(_PendingCopy(command, tuple(complete_groups), blocks))
+        return self._begin(_StartedCopy(command, tuple(complete_groups), blocks))
 
-    def _begin(self, copy: _PendingCopy) -> Copy:
-        self._copies.append(copy)
-        ids = defaultdict(list)
+    def _begin(self, copy: _StartedCopy) -> Copy:
+        """Record that a copy has started, and return the instruction for the ranks."""
+        self._started_copies.append(copy)
+        by_cache_group = defaultdict(list)
         for (cache_group, _), block in copy.blocks.items():
-            ids[cache_group].append(block)
-        blocks = {group: {index: ids[index] for index in self._cache_groups[group]} for group in copy.groups}
+            by_cache_group[cache_group].append(block)
+        blocks = {}
+        for group in copy.groups:
+            blocks[group] = {cache_group: by_cache_group[cache_group] for cache_group in self._cache_groups[group]}
         return Copy(to_device=isinstance(copy.command, Load), offsets=copy.command.offsets, blocks=blocks)
 
-    # --- Residency ---
+    # --- Tracking which pages are cached, for the worker ---
 
     def on_cached(self, block: int) -> None:
         """Record that a block has entered the prefix cache."""
@@ -352,7 +362,7 @@ class PageCache:
         self._filled.discard(block)
         self._kept.discard(block)
         if block in self.evicted_last:  # The rest of that window is useless now, so evict it before other windows.
-            self._stop_evicting_last(self.evicted_last[block])
+            self._stop_deferring_eviction(self.evicted_last[block])
         name = self._pool.name_of(block)
         if name is not None:
             self._changed[name] = None
@@ -364,8 +374,10 @@ class PageCache:
         """
         cached: dict[str, list[bytes]] = {}
         evicted: dict[str, list[bytes]] = {}
-        for group, indices in self._cache_groups.items():
-            changed_keys = dict.fromkeys(digest[:KEY_BYTES] for index, digest in self._changed if index in indices)
+        for group, cache_groups in self._cache_groups.items():
+            changed_keys = dict.fromkeys(
+                block_hash[:KEY_BYTES] for cache_group, block_hash in self._changed if cache_group in cache_groups
+            )
             for key in changed_keys:
                 report = cached if self._find_filled(group, [key]) else evicted
                 report.setdefault(group, []).append(key)
@@ -391,6 +403,6 @@ class PageCache:
             name
             for group, keys in pages.items()
             for key in keys
-            for index in self._cache_groups[group]
-            for name in self._pool.names(index, key)
+            for cache_group in self._cache_groups[group]
+            for name in self._pool.names(cache_group, key)
         ]

@@ -9,21 +9,26 @@ The worker runs `host_command` in a new session, and passes it one end of a sock
 
 After that the worker sends commands, and receives the answers as events inside `Update`s, both in order:
 
-    command    answer                                    takes effect
-    Pin        none                                      at once, also during a step
-    Load       Copied                                    after earlier copies have begun, also during a step
-    Capture    Copied                                    likewise
-    Release    Released                                  when the job and its loads have ended
-    ImageFile  none                                      with the job's Submit, unless its Release comes first
-    Submit     Started, Prefilled..., Sampled..., Ended  before the next step
-    Grow       none                                      before the next step
-    Cancel     the job's Ended                           before the next step
-    Ping       Pong                                      before the next step
+    command    answer                                        takes effect
+    Pin        none                                          at once, also during a step
+    Load       Copied                                        after earlier copies have begun, also during a step
+    Capture    Copied                                        likewise
+    Release    Released                                      when the job and its loads have ended
+    ImageFile  none                                          with the job's Submit, unless its Release comes first
+    Submit     Started, each Prefilled, each Sampled, Ended  before the next step
+    Grow       none                                          before the next step
+    Cancel     the job's Ended                               before the next step
+    Ping       Pong                                          before the next step
 
-A job is an admitted request, under an id that the worker chooses. Pages can be pinned for it before it is submitted.
-A page is `Ready.block_size` tokens of one layer group, and takes one or more of vLLM's blocks. Both sides name pages by
+The only other event is `Stepped`, which reports the cost of each of vLLM's steps.
+
+A job is an admitted request, under an id that the worker chooses. A job whose prefix is partly on the device and partly
+in storage takes: Pin, a Load for each stored chunk, Submit, a Grow whenever its reservation grows, and Release.
+
+A page is a fixed number of tokens of one layer group, and takes one or more of vLLM's blocks. Both sides name pages by
 `page_keys`, so neither block ids nor a tenant's salt cross the socket. The copies are made by the ranks, vLLM's
-processes for each GPU, which all map the memfd.
+processes for each GPU, which all map the memfd, called the shared memory below. To pin a page is to protect it from
+eviction. Page-locking the shared memory, which CUDA also calls pinning, is unrelated.
 
 Closing the socket or killing the host ends every vLLM process, and the worker reads end of file when they are gone.
 Messages are pickled, which is safe because only a process and its own child can reach the socket.
@@ -62,11 +67,11 @@ PageKeys = Mapping[str, Sequence[bytes]]
 """Page keys by layer group name."""
 
 
-def page_keys(parent: bytes, tokens: Sequence[int], block_size: int) -> list[bytes]:
+def page_keys(parent: bytes, tokens: Sequence[int], page_size: int) -> list[bytes]:
     """Return the key of each full page in `tokens`. `parent` is the key of the page before them, or `Submit.root`."""
     keys = []
     data = TokenIds(tokens).data
-    size = block_size * TOKEN_BYTES
+    size = page_size * TOKEN_BYTES
     for end in range(size, len(data) + 1, size):
         parent = hashlib.sha256(parent + data[end - size : end]).digest()
         keys.append(parent)
@@ -76,7 +81,8 @@ def page_keys(parent: bytes, tokens: Sequence[int], block_size: int) -> list[byt
 def stored_blocks(window: int | None, page_size: int, block_size: int) -> int:
     """Return how many of a page's blocks in one of vLLM's KV cache groups are stored, counting from the page's end.
 
-    A prefix is reused only at the end of a page, so vLLM caches no block that lies before the window there.
+    A prefix is reused only at the end of a page, so vLLM caches no block that lies before the window there. A page
+    of 256 tokens has 8 blocks of 32, and a window of 64 tokens reaches back into the last 2 of them:
 
     >>> stored_blocks(window=None, page_size=256, block_size=32)
     8
@@ -110,7 +116,7 @@ class Start:
         model: The model's local directory.
         arguments: Engine arguments as `vllm serve` takes them. A later one overrides an earlier one.
         tokenizer: The path of a file that replaces the model's tokenizer.json, or an empty string.
-        pinned_bytes: About how much shared memory the ranks will pin. A GPU needs space for its page tables.
+        pinned_bytes: About how much shared memory the ranks will page-lock. Mapping it takes some GPU memory.
         may_run_code: Whether to honour `--trust-remote-code`. That is false for a folder that Segue has downloaded.
     """
 
@@ -143,7 +149,7 @@ class ModelDescription:
         layout: The layer groups as they are stored, with the bytes of all ranks.
         cache_groups: Indices of the vLLM KV cache groups that hold each layer group.
         architecture: The effective model config and related options, as JSON values, for the fingerprint.
-        variant: How vLLM runs the model, also for the fingerprint.
+        variant: The part of the fingerprint that describes the numerics with which vLLM runs the model.
         shard_bytes: By layer group, the sizes of the consecutive parts of a stored page. One rank captures each part.
         draft_folder: The folder of a separate draft model, whose weights the fingerprint must cover.
     """
@@ -161,7 +167,7 @@ class Ready:
     """vLLM has started.
 
     Attributes:
-        block_size: Tokens per page.
+        block_size: Tokens per page. The blocks of a KV cache group may be shorter.
         total_blocks: The blocks that jobs can get, in the one pool that all layer groups share.
         block_usage: How many of these blocks a job takes.
         images: The rule for images, which was checked against the model's processor, or why the model is text-only.
@@ -193,12 +199,12 @@ class HostStartError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class MapMemory:
-    """Have every rank map the whole memfd, and on a GPU pin it."""
+    """Have every rank map the whole memfd, and on a GPU page-lock it."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryMapped:
-    """The answer to `MapMemory`. If a rank could not pin the memory, `pin_error` says why. Its copies still work."""
+    """The answer to `MapMemory`. If a rank could not page-lock it, `pin_error` says why. Its copies still work."""
 
     pin_error: str = ""
 
@@ -208,7 +214,7 @@ class MemoryMapped:
 
 @dataclass(frozen=True, slots=True)
 class Pin:
-    """Keep pages from being evicted until the job's `Release`. Pages that are already gone are skipped."""
+    """Keep pages from being evicted until the job starts or is released. Pages that are already gone are skipped."""
 
     job: int
     pages: PageKeys
@@ -232,8 +238,8 @@ class Load:
 class Capture:
     """Copy consecutive pages into the shared memory, omitting any group that lacks one of them.
 
-    The pages are pinned during the copy. They need no reservation: a job that needs their blocks waits for the copy.
-    `offsets` is as in `Load`.
+    The pages are pinned during the copy. Admission does not count them: a job that needs their blocks waits for the
+    copy. `offsets` is as in `Load`.
     """
 
     id: int
@@ -243,16 +249,22 @@ class Capture:
 
 @dataclass(frozen=True, slots=True)
 class Submit:
-    """Run a job from the longest cached prefix. The fields without a description are those of `GenerationRequest`.
+    """Run a job from the longest cached prefix.
 
-    The job's full-attention pages stay pinned until its `Release`, so other reservations may count on sharing them.
+    The job's full-attention pages cannot be evicted until its `Release`, so admission may let other jobs share them.
     Other pages that were pinned for it are unpinned when it starts, and vLLM frees them as it moves on.
 
     Attributes:
         root: The parent of the first page key: a one-way hash of the tenant's salt, `KEY_BYTES` long.
-        shared_tokens: The prefix that other workers have computed too. The windows at its end stay cached.
+        tokens: The input: the prompt and, in a resume, the tokens that earlier attempts have generated.
+        output_start: The length of the prompt within `tokens`.
+        max_new_tokens: The job finishes after this many new tokens.
+        choice_index: Which of the client's `n` completions this is.
+        shared_tokens: The length of the prefix that earlier requests have computed too, on any worker, such as a system
+            prompt. The sliding windows and recurrent state at its end stay cached for the next such request.
         keys: The keys of the input's first pages. The host computes only those that follow.
-        output_tokens: The new tokens that are reserved, or None for all. After them, the job waits for a `Grow`.
+        output_tokens: The new tokens that the job's reservation covers so far, or None for all `max_new_tokens`. After
+            them, the job waits for a `Grow`.
         pinned_tokens: The prefix that the worker has pinned or restored. If vLLM cannot reuse it after all, and would
             need an image that no `ImageFile` has brought, the job ends with an error that can be retried.
     """
@@ -322,7 +334,8 @@ Command = Pin | Load | Capture | ImageFile | Submit | Grow | Cancel | Release | 
 class Started:
     """The job's first step was scheduled, and computes from position `cached_tokens`.
 
-    `shared_tokens` replaces that of `Submit`. It is larger if the device has more of the prefix than the job can reuse.
+    `shared_tokens` replaces that of `Submit`. It can be larger if the device has the full-attention pages of a longer
+    prefix, which the job cannot reuse for lack of the sliding window or recurrent state at its end.
     """
 
     job: int
@@ -332,7 +345,7 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class Prefilled:
-    """A step has computed `num_tokens` of a job's input, up to position `end`. The job's `Sampled` comes later."""
+    """A step has computed `num_tokens` of a job's input, up to position `end`. It precedes the step's `Sampled`."""
 
     job: int
     end: int
@@ -355,7 +368,11 @@ class Sampled:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A job's last event, sent when no step in flight includes it. The fields are those of `JobEnded`."""
+    """A job's last event, sent when no step in flight includes it.
+
+    Exactly one of `finish_reason`, `error` and `cancelled` is set. `invalid` means that the error is the request's own
+    fault, so that it must not be retried.
+    """
 
     job: int
     finish_reason: FinishReason = FinishReason.UNSPECIFIED

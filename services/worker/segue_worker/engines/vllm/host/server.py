@@ -16,11 +16,11 @@ The work is divided among four threads:
     steps      _run_steps       adds, grows and cancels jobs, and runs vLLM's steps; it sleeps while no job can run
     commands   _read_commands   reads the worker's socket, prepares jobs, pins pages and starts copies
     copies     _finish_copies   finishes each copy when every rank has answered, and starts the copies behind it
-    images     in `images`      decodes and preprocesses the images that the next steps need
+    images     Preprocessor     decodes and preprocesses the images that the next steps need
 
 One lock guards vLLM's scheduler and everything here. It is not held while the model runs, so copies overlap steps.
 
-A job's blocks pass through these hands:
+A job's blocks are protected from eviction throughout, in four phases:
 
 1. `Pin` and `Load` pin its cached prefix before it is submitted.
 2. When vLLM starts the job, vLLM holds the blocks itself, and the pins are dropped.
@@ -69,7 +69,7 @@ class _Job:
         submit: The worker's command.
         request: vLLM's request, a `JobRequest`. Its `images` is None for text, and otherwise a `JobImages`.
         retention: Decides which of its windows stay cached. It is None until vLLM starts the job.
-        ended: Its last event, if the host has aborted it rather than vLLM finishing it.
+        abort_event: The `Ended` to send, if the host has aborted it. It is None for a job that vLLM finishes.
         had_nan: Whether a step has computed NaN logits for it.
         prefilled: Whether its whole input is computed.
         steps_in_flight: The scheduled steps that include it and are not done.
@@ -78,7 +78,7 @@ class _Job:
     submit: protocol.Submit
     request: Any
     retention: WindowRetention | None = None
-    ended: protocol.Ended | None = None
+    abort_event: protocol.Ended | None = None
     had_nan: bool = False
     prefilled: bool = False
     steps_in_flight: int = 0
@@ -89,7 +89,7 @@ class _Step:
     """A step that is scheduled but not done.
 
     Attributes:
-        ranges: The positions that it computes for each job.
+        ranges: For each job, a tuple (job id, start, end) with the token positions that the step computes.
         scheduled_at: In seconds, on the monotonic clock.
         blocks: The blocks that vLLM has already entered into its prefix cache, and that this step will fill.
     """
@@ -113,12 +113,13 @@ class Server:
         self._worker = worker
         self._ranks = Ranks(directory)  # It must listen before the ranks start.
         setup = configure_images(start, directory)
-        processor = setup.processor
+        processor = setup.processor  # The model's image processor, or None if the model is served text-only.
         prepare_process(setup.config)
-        _start_thread(watch_ranks)
+        _start_thread(watch_ranks)  # This ends the host if a rank exits, even while the model loads.
         engine = load_engine(setup, start)
 
         config = engine.vllm_config
+        # The ranks answer with a description of the model and its KV cache.
         model = self._ranks.attach(config.parallel_config.world_size, memory_fd)
         if processor:
             model = replace(model, architecture={**model.architecture, "images": processor.settings})
@@ -134,8 +135,8 @@ class Server:
         self._jobs: dict[int, _Job] = {}
         self._ending: list[_Job] = []  # Jobs that vLLM has finished, but that a step in flight may include.
         self._releasing: list[int] = []  # The ids of jobs whose `Release` is not answered yet.
-        self._files: dict[int, dict[str, bytes]] = {}  # The images of jobs that are not submitted yet, by digest.
-        self._steps: deque[_Step] = deque()  # Oldest first. With async scheduling, two can be in flight.
+        self._image_files: dict[int, dict[str, bytes]] = {}  # By job id and digest, until the job's `Submit`.
+        self._steps_in_flight: deque[_Step] = deque()  # Oldest first. With async scheduling, there can be two.
         self._last_step_end = 0.0
         self._events: list[protocol.Event] = []  # For the next update.
         self._prefilled_tokens = 0
@@ -148,7 +149,7 @@ class Server:
             on_done=self._on_step_done,
         )
         core.pool.observe(self._pages.on_cached, self._pages.on_evicting)
-        core.pool.evict_last(self._pages.evicted_last)
+        core.pool.evict_last(self._pages.evicted_last)  # The pool keeps this dictionary, and `PageCache` updates it.
         # vLLM then waits for the blocks that copies have pinned, instead of preempting a request.
         core.connector.has_pending_block_frees = self._pages.is_copying
 
@@ -170,7 +171,7 @@ class Server:
                 item = self._inbox.get()
                 with self._lock:
                     self._apply_between_steps(item)
-                    self._report()
+                    self._send_update()
 
             if self._preprocessor:
                 with self._lock:
@@ -187,7 +188,7 @@ class Server:
             command = self._worker.receive()
             match command:
                 case protocol.ImageFile():
-                    self._files.setdefault(command.job, {})[command.digest] = command.data
+                    self._image_files.setdefault(command.job, {})[command.digest] = command.data
                 case protocol.Submit():
                     self._submit(command)
                 case protocol.Grow() | protocol.Cancel() | protocol.Ping():
@@ -197,7 +198,7 @@ class Server:
                 case _:
                     with self._lock:
                         self._apply_now(command)
-                        self._report()
+                        self._send_update()
 
     def _map_memory(self) -> None:
         pin_error = self._ranks.map_memory()
@@ -207,12 +208,13 @@ class Server:
     def _submit(self, submit: protocol.Submit) -> None:
         """Build vLLM's request outside the lock, because that is slow for a long prompt, and queue it for the steps."""
         try:
-            job = _Job(submit, self._translator.request(submit, self._files.pop(submit.job, {})))
+            job = _Job(submit, self._translator.request(submit, self._image_files.pop(submit.job, {})))
         except ValueError as error:
             with self._lock:
                 self._events.append(protocol.Ended(submit.job, error=str(error), invalid=True))
-                self._report()
+                self._send_update()
             return
+        # Change the request so that vLLM hashes its blocks with the page keys that the worker uses.
         self._core.pool.use_page_keys(job.request, submit.root, submit.keys, submit.tokens)
         with self._lock:
             self._jobs[submit.job] = job
@@ -223,7 +225,7 @@ class Server:
             case protocol.Pin():
                 self._pages.pin(command)
             case protocol.Release():
-                self._files.pop(command.job, None)
+                self._image_files.pop(command.job, None)
                 self._releasing.append(command.job)
             case protocol.Load() | protocol.Capture():
                 self._pages.queue_copy(command)
@@ -242,7 +244,7 @@ class Server:
             with self._lock:
                 self._events.append(self._pages.finish_copy(error))
                 self._begin_copies()
-                self._report()
+                self._send_update()
 
     # --- The steps thread ---
 
@@ -278,20 +280,20 @@ class Server:
             if computed:
                 images.move_to(computed)  # This frees the images before that position.
 
-            ended = images.failure(job_id)
-            if ended:
-                self._abort(ended)
+            error_event = images.failure(job_id)
+            if error_event:
+                self._abort(error_event)
             elif computed:
                 running.append(images)
             else:
                 waiting.append(images)
         preprocessor.start_next(running + waiting)
-        self._report()
+        self._send_update()
 
     def _abort(self, ended: protocol.Ended) -> None:
         """End a job with this event, unless it is unknown or already finished."""
         if self._core.abort(ended.job):
-            self._jobs[ended.job].ended = ended
+            self._jobs[ended.job].abort_event = ended
             self._ending.append(self._jobs[ended.job])
 
     def _on_nan(self, job_id: int) -> None:
@@ -305,52 +307,57 @@ class Server:
             self._pages.pin_failed_job(job_id, blocks)
 
     def _on_scheduled(self, ranges: Sequence[ScheduledRange]) -> None:
-        self._steps.append(_Step(ranges, time.monotonic(), self._pages.take_unfilled()))
+        self._steps_in_flight.append(_Step(ranges, time.monotonic(), self._pages.take_unfilled()))
         for job_id, start, _ in ranges:
             job = self._jobs[job_id]
             job.steps_in_flight += 1
-            if job.retention is None:
+            is_first_step = job.retention is None
+            if is_first_step:
                 self._on_started(job, cached_tokens=start)
-        self._report()
+        self._send_update()
 
     def _on_started(self, job: _Job, cached_tokens: int) -> None:
+        """Handle the scheduling of a job's first step, which computes from position `cached_tokens`."""
         job_id = job.submit.job
-        shared = self._core.shared_tokens(job.request)
+        shared = self._core.shared_tokens(job.request)  # The prefix that earlier requests have computed too.
         job.retention = WindowRetention(self._layout, cached_tokens, shared, len(job.submit.tokens))
-        self._pages.keep(self._core.pool.keys_of(job.request, job.retention.first_pages()))
+        windows_at_start = job.retention.first_pages()
+        self._pages.keep(self._core.pool.keys_of(job.request, windows_at_start))
         self._events.append(protocol.Started(job_id, cached_tokens, shared))
         self._pages.release(job_id)  # The pins are no longer needed, because vLLM holds the job's blocks until it ends.
 
     def _on_step_done(self, sampled: Mapping[int, Any], finished: Sequence[int]) -> None:
-        step = self._steps.popleft()
+        """Handle the end of the oldest step, given vLLM's outputs by job id, and the ids of the finished jobs."""
+        step = self._steps_in_flight.popleft()
         # vLLM caches some blocks only while it handles a step's output. Such blocks are already filled.
         self._pages.on_filled({**step.blocks, **self._pages.take_unfilled()})
         if step.ranges:
-            self._add_step_events(step)
+            self._record_progress(step)
             self._retain_windows(step)
 
         outputs = [self._translator.output(self._jobs[job].submit, output) for job, output in sampled.items()]
         if outputs:
             self._events.append(protocol.Sampled(outputs))
         self._ending += (self._jobs[job] for job in finished)
-        self._report()
+        self._send_update()
 
     def _retain_windows(self, step: _Step) -> None:
         """Keep or discard the pages of sliding windows and recurrent state that a step has completed."""
         keys_of = self._core.pool.keys_of
         for job_id, _, end in step.ranges:
             job = self._jobs[job_id]
-            computed = min(end, job.request.num_tokens - 1)  # The step's range may include rejected draft tokens.
+            # The step's range may include rejected draft tokens, and the job's newest token has no KV cache yet.
+            computed = min(end, job.request.num_tokens - 1)
             decision = job.retention.advance(computed) if job.retention else None
             if decision is None:
                 continue
             if decision.evict_last:
-                self._pages.evict_last(job_id, keys_of(job.request, decision.evict_last))
+                self._pages.defer_eviction(job_id, keys_of(job.request, decision.evict_last))
             self._pages.keep(keys_of(job.request, decision.keep))
             self._pages.discard(keys_of(job.request, decision.discard))
 
-    def _add_step_events(self, step: _Step) -> None:
-        """Add the events for a finished step: each job's progress in its prefill, and the step's size and duration."""
+    def _record_progress(self, step: _Step) -> None:
+        """Update the jobs of a finished step, and add their `Prefilled` events and the step's `Stepped`."""
         prefill_tokens = decoding_jobs = 0
         for job_id, start, end in step.ranges:
             job = self._jobs[job_id]
@@ -373,8 +380,11 @@ class Server:
 
     # --- Reporting, on any thread ---
 
-    def _report(self) -> None:
-        """Send the events so far, with any `Ended` and `Released` that is now due. The lock keeps updates in order."""
+    def _send_update(self) -> None:
+        """End and release the jobs for which that is now due, and send all events so far, if there are any.
+
+        The caller must hold the lock, which keeps updates in order.
+        """
         self._end_jobs()
         self._release_jobs()
         if not self._events:
@@ -396,22 +406,23 @@ class Server:
         self._worker.send(update)
 
     def _end_jobs(self) -> None:
-        """Add `Ended` for each finished job that no step in flight includes."""
+        """Clean up each finished job that no step in flight includes, and add its `Ended`."""
         for job in [job for job in self._ending if not job.steps_in_flight]:
             self._ending.remove(job)
             del self._jobs[job.submit.job]
             if job.request.images:
                 job.request.images.move_to(len(job.submit.tokens))  # This frees the remaining images.
             if job.retention:
-                self._pages.keep(self._core.pool.keys_of(job.request, job.retention.last_pages()))
+                windows_at_end = job.retention.last_pages()  # The conversation's next turn will start from these.
+                self._pages.keep(self._core.pool.keys_of(job.request, windows_at_end))
             if job.had_nan:
                 self._zero_blocks_of(job)
-            self._events.append(job.ended or self._translator.ended(job.submit, job.request))
+            self._events.append(job.abort_event or self._translator.ended(job.submit, job.request))
 
     def _zero_blocks_of(self, job: _Job) -> None:
         """Wipe a failed job's blocks. Some kernels multiply unused slots by zero, so a NaN would reach the next user.
 
-        Only the steps thread may use `collective_rpc`. Although any thread can call `_report`, this always runs on the
+        Only the steps thread may use `collective_rpc`. Although any thread can send an update, this always runs on the
         steps thread, which reports the end of the job's last step before it releases the lock.
         """
         blocks = self._pages.release_failed_job(job.submit.job)

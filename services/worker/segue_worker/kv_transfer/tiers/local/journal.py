@@ -40,7 +40,7 @@ class _Location(NamedTuple):
 
 
 class TierJournal:
-    """A thread-safe `TierContents`.
+    """A thread-safe `Journal`.
 
     Args:
         layout: The model's layer groups.

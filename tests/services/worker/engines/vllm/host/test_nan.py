@@ -49,7 +49,7 @@ def probe(module):
         with Path(__file__).with_name("nan").open("a") as file:
             print(any(bool(cache.isnan().any()) for cache in caches), file=file)
 
-    module.RankCache.__init__, module.StepFence.forward_queued = record, report
+    module.RankCache.__init__, module.StepBarrier.forward_queued = record, report
 """
 job_ids = itertools.count(1)
 

@@ -134,7 +134,7 @@ def test_a_jobs_latest_window_is_evicted_last_until_it_loses_a_block_or_the_job_
     cache = PageCache(pool, {"window": (0,)})
     pool.cached = {(0, bytes([block])): block for block in range(6)}
     for job, blocks in ((1, (0, 1)), (1, (1, 2, 9)), (2, (3, 4))):
-        cache.evict_last(job, {"window": [bytes([block]) for block in blocks]})
+        cache.defer_eviction(job, {"window": [bytes([block]) for block in blocks]})
     assert cache.evicted_last == {1: 1, 2: 1, 3: 2, 4: 2} and not +pool.references  # Jobs by block. 9 is not cached.
     cache.on_evicting(3)
     assert cache.evicted_last == {1: 1, 2: 1}

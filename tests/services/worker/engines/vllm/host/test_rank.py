@@ -16,7 +16,8 @@ from segue_worker.engines.vllm.host.device_copy import CpuCopier, CudaCopier
 from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts
 from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import HostStartError
-from segue_worker.engines.vllm.host.rank import RankCache, StepFence, by_block, extents_of
+from segue_worker.engines.vllm.host.rank import RankCache, by_block, extents_of
+from segue_worker.engines.vllm.host.step_barrier import StepBarrier
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
 BLOCKS = 14
@@ -406,15 +407,15 @@ def test_copies_wait_for_the_drafter_of_a_reported_step_but_not_for_a_later_step
     monkeypatch, forwards_done: int, awaited: int | None
 ) -> None:
     cache = round_trip([allocate()])
-    cache.fence = fence = StepFence(torch.device("cuda"))
+    cache.step_barrier = barrier = StepBarrier(torch.device("cuda"))
     forwards = [Mock(**{"query.return_value": step < forwards_done}) for step in range(3)]
     ends = [Mock(), Mock()]
     stream = Mock(**{"record_event.side_effect": [forwards[0], ends[0], forwards[1], ends[1], forwards[2]]})
     monkeypatch.setattr(torch.cuda, "current_stream", lambda: stream)
     for _ in ends:
-        fence.forward_queued()
-        fence.step_queued()
-    fence.forward_queued()
+        barrier.forward_queued()
+        barrier.step_queued()
+    barrier.forward_queued()
     for to_device in (False, True):
         cache.copy(CpuCopier(), host_memory(), copy_of(cache, WRITTEN, to_device=to_device))
     assert stream.wait_event.call_args_list == ([] if awaited is None else [call(ends[awaited])] * 2)

@@ -29,7 +29,8 @@ from vllm.v1.kv_cache_interface import MambaSpec
 from segue.continuation.layout import STATE_WINDOW
 from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, ModelFacts, check_model, unstorable
-from segue_worker.engines.vllm.host.rank import RankCache, by_block, extents_of, self_test_failed
+from segue_worker.engines.vllm.host.rank import RankCache, by_block, extents_of
+from segue_worker.engines.vllm.host.selftest import self_test_failed
 
 # Features that cannot be stored, each with its remedy.
 _CHUNKED_WINDOW = ("chunked local attention", "add --disable-hybrid-kv-cache-manager to --vllm-args")
