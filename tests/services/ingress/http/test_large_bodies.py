@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from segue.images import MAX_IMAGES, find_runs
+from segue.images import MAX_IMAGES, find_image_spans
 from segue.models.bundle import read_bundle
 from segue.token_ids import TokenIds
 from segue_ingress.limits import offload
@@ -31,7 +31,9 @@ SCRATCH_BYTES = 16 << 20  # The client's buffers, and the handling of one image.
 async def test_four_bodies_of_100_screenshots_proceed_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoder: str
 ) -> None:
-    screenshot = image(CHAT, base64.b64encode(picture(8, 8) + random.Random(0).randbytes(450_000)).decode())
+    screenshot = image(
+        CHAT, base64.b64encode(picture(width=8, height=8) + random.Random(0).randbytes(450_000)).decode()
+    )
     messages = [USER, CALL[CHAT], result(CHAT, text("😀"), *[screenshot] * MAX_IMAGES)]
     body = ENCODERS[encoder]({"model": "m", "messages": messages, "user": "a" * 500_000})
     folder = write_folder(tmp_path, byte_level(), chat_template=TEMPLATE)
@@ -61,6 +63,6 @@ async def test_four_bodies_of_100_screenshots_proceed_at_once(
             await blocker
 
         assert [status for status, _ in responses] == [200] * 4, responses
-        assert [len(find_runs(TokenIds(call.prompt))) for call in harness.router.calls[1:]] == [MAX_IMAGES] * 4
+        assert [len(find_image_spans(TokenIds(call.prompt))) for call in harness.router.calls[1:]] == [MAX_IMAGES] * 4
         assert 4 * len(body) < peak_bytes < max(reserved) + SCRATCH_BYTES
         assert max(reserved) < 5.5 * len(body), "only one body at a time counts twice"
