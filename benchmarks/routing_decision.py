@@ -34,7 +34,7 @@ from segue.token_ids import TokenIds
 from segue_router.routing.discovery import HeartbeatAccepted
 from segue_router.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import make_variant
+from segue_router.routing.match import hash_prompt
 from segue_router.routing.planner import plan_request
 
 CHUNKS = 370
@@ -57,7 +57,7 @@ class Scenario:
         for index in range(prompts):
             tokens = [*range(SHARED_CHUNKS * CHUNK_TOKENS), *[index] * ((CHUNKS - SHARED_CHUNKS) * CHUNK_TOKENS + 99)]
             request = GenerationRequest(f"r{index}", "m", TokenIds(tokens), len(tokens), 64)
-            history = make_variant(MODEL, request).chain.chunks[:-NEW_CHUNKS]
+            history = hash_prompt(MODEL, request).chain.chunks[:-NEW_CHUNKS]
             for worker in list(resident)[:100]:
                 resident[worker] |= dict.fromkeys(history[:SHARED_CHUNKS])
             holders = rng.sample(list(resident), min(3, workers))
@@ -75,12 +75,12 @@ class Scenario:
         """Route every prompt once."""
         started_s = time.thread_time()
         for request, entries in self._prompts:
-            variant = make_variant(MODEL, request)
-            tokens = device_prefix(request, variant, self._fleet, 0.0)
-            if tokens and rest_is_new(request, variant, self._fleet, tokens):
-                plan = plan_on_device(request, [variant], [tokens], self._fleet, 0.0)
+            prompt = hash_prompt(MODEL, request)
+            tokens = device_prefix(request, prompt, self._fleet, 0.0)
+            if tokens and rest_is_new(request, prompt, self._fleet, tokens):
+                plan = plan_on_device(request, [prompt], [tokens], self._fleet, 0.0)
             else:
-                plan = plan_request(request, [replace(variant, entries=entries)], self._fleet, 0.0)
+                plan = plan_request(request, [replace(prompt, entries=entries)], self._fleet, 0.0)
             assert plan and plan.ranked and plan.is_fast_path == self._on_device
         return (time.thread_time() - started_s) * 1e3 / len(self._prompts)
 

@@ -3,9 +3,10 @@
 For each `PlanRequested` effect, a background task takes these steps:
 
 1. It resolves the model name to its variants. Each is a `Model`.
-2. It hashes the prompt for each variant. A `Variant` is a `Model` with the prompt's chunk hashes and catalog entries.
-3. It runs `routing.steps.plan_steps`, which ranks the workers and may ask for the prompt's chunks in the catalog.
-4. If no worker is ready, `Coverage` decides how long the request may wait for one. Such a request is "held".
+2. It hashes the prompt for each variant, which gives one `HashedPrompt` per variant.
+3. It runs `routing.steps.plan_steps`, which ranks the workers and may ask which of the prompt's chunks are in S3. The
+   task looks that up in the catalog. A lookup's budget is the longest time for which the plan waits for the answer.
+4. If the model has no ready worker, `routing.coverage` decides how long the request may wait for one.
 5. It returns the plan as a `Planned` event. A plan has either ranked candidates or an `Obstacle` that says why not.
 
 Every effect is answered. A slow or unavailable catalog only makes the plan worse, because it is then based on cached
@@ -18,8 +19,10 @@ These fields of the effect decide how a request is planned:
 
     fingerprint          The variant that generated the stream's latest token. It is empty for a new request.
     query_catalog        Whether the catalog may be asked. Otherwise only cached entries are used.
-    waited_for           Why the request was queued, if it was. NO_WORKER means that it was held.
-    reserve_if_declined  The request is starved.
+    waited_for           Why the request was queued, if it was. NO_WORKER means that no worker was ready.
+    reserve_if_declined  The request is starved, so one worker should keep capacity free for it.
+    skip_fast_path       Rank all workers, even if one has most of the prompt on its device.
+    suspect              Set if the prompt may have crashed a worker.
     avoid                The workers that recently failed the request.
 
 `Planner.explain` plans a hypothetical request for the `Explain` RPC, without the state machine.
@@ -46,25 +49,24 @@ from segue_router.controller.fair_queue import WaitReason
 from segue_router.metrics import RouterMetrics
 from segue_router.routing.coverage import Coverage
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import Variant, make_variant
+from segue_router.routing.match import HashedPrompt, hash_prompt
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
 from segue_router.routing.planner import no_worker, plan_request
 from segue_router.routing.steps import LookUp, plan_steps
 from segue_router.tracing import RequestSpans
 
-# A lookup's budget is the longest time for which a plan waits for the catalog. Normally it is `lookup_budget_ms`.
 _LONG_LOOKUP_BUDGET_S = 2.0
-"""The budget for `Explain`, for a resumed stream, and for a request that has waited for a worker to start."""
+"""Replaces the usual budget for `Explain`, for a resumed stream, and for a request that has waited for a worker."""
 _LOOKUP_S_PER_TOKEN = 1e-5
 """Added to the budget for each token when a whole prompt is looked up.
 
 A long prompt is worth a longer wait, since giving up means prefilling it, which takes a GPU about ten times as long.
 """
-_MAX_HELD_LOOKUPS = 8
-"""A model's first worker wakes all requests that were held for it. Only this many hash and look up at once.
+_MAX_LOOKUPS_AFTER_WAIT = 8
+"""A model's first ready worker wakes all requests that have waited for it. Only this many hash and look up at once.
 
-Each has its own budget. Yet a hung catalog delays them by at most two budgets in total, because `ChunkLookup` then
-skips the remaining lookups.
+A request's budget starts when it gets one of these places. A hung catalog still does not cost one budget per group of
+requests: `ChunkLookup` notices the hang within two budgets, and skips the remaining lookups.
 """
 
 log = get_logger(__name__)
@@ -72,18 +74,18 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class Explanation:
-    """A plan and its inputs, for the `Explain` RPC. `revision` is 0 if the catalog did not answer."""
+    """A plan and its inputs, for the `Explain` RPC."""
 
     plan: Plan
-    variants: tuple[Variant, ...]
-    revision: int
+    prompts: tuple[HashedPrompt, ...]  # One for each variant of the model.
+    revision: int  # The etcd revision at which the catalog answered, or 0 if it did not.
 
 
 class _LookedUp(NamedTuple):
-    """A prompt's variants with their catalog entries. `revision` is 0 if only cached entries were used."""
+    """The result of looking a prompt up for each variant."""
 
-    variants: list[Variant]
-    revision: int
+    prompts: list[HashedPrompt]  # With the catalog's entries filled in.
+    revision: int  # The etcd revision at which the catalog answered, or 0 if only cached entries were used.
 
 
 class Planner:
@@ -118,7 +120,7 @@ class Planner:
         self._metrics = metrics
         self._lookup_budget_s = lookup_budget_s
         self._coverage = coverage
-        self._held_lookups = asyncio.Semaphore(_MAX_HELD_LOOKUPS)
+        self._lookups_after_wait = asyncio.Semaphore(_MAX_LOOKUPS_AFTER_WAIT)
 
     def plan(self, effect: PlanRequested) -> None:
         """Start planning. The result arrives as a `Planned` event."""
@@ -131,14 +133,14 @@ class Planner:
             ModelUnresolvedError: If the model name is not cached and the catalog is unavailable.
             IdentityError: If the tenant salt is malformed.
         """
-        hashed = [make_variant(model, request) for model in await self._models.resolve(request.model)]
+        hashed = [hash_prompt(model, request) for model in await self._models.resolve(request.model)]
         lookups = (
-            self._lookups.lookup(variant, request, _LONG_LOOKUP_BUDGET_S, force_refresh=True) for variant in hashed
+            self._lookups.lookup(prompt, request, _LONG_LOOKUP_BUDGET_S, force_refresh=True) for prompt in hashed
         )
         results = await asyncio.gather(*lookups)
-        variants = tuple(result.variant for result in results)
-        plan = plan_request(request, variants, self._fleet, now_ms())
-        return Explanation(plan, variants, min((result.revision for result in results), default=0))
+        prompts = tuple(result.prompt for result in results)
+        plan = plan_request(request, prompts, self._fleet, now_ms())
+        return Explanation(plan, prompts, min((result.revision for result in results), default=0))
 
     async def _plan_and_feed(self, effect: PlanRequested) -> None:
         with self._spans.planning(effect.request_id, effect.plan_id) as span:
@@ -153,6 +155,7 @@ class Planner:
         if not self._endpoints.received:
             return _refusal("the router has not reached the catalog since it started")
 
+        # The model name refers to the `listed` variants, and the request may run on the `allowed` ones.
         while True:
             try:
                 listed = await self._models.resolve(request.model)
@@ -166,16 +169,19 @@ class Planner:
                 allowed = listed
                 plan = await self._plan_for_variants(effect, allowed)
 
-            # Plan again if no candidate was found and the name's variants have changed meanwhile. That change has
-            # woken only the requests that were queued already, so this one would wait in vain. The workers need no
-            # such check, because they were read after the last `await`.
+            # If the name's variants change, the queued requests are woken. This request was not queued yet, so after a
+            # change during planning it must try again now, or it would wait in vain. A change of the workers cannot be
+            # missed in this way, because they were read after the last `await`.
             if plan.obstacle is None or listed == self._models.cached(request.model):
                 break
 
-        listed_fingerprints = [model.fingerprint for model in listed]
-        allowed_fingerprints = [model.fingerprint for model in allowed]
         return self._coverage.apply(
-            plan, request, effect.fingerprint, listed_fingerprints, effect.avoid, allowed_fingerprints
+            plan,
+            request,
+            pinned=effect.fingerprint,
+            fingerprints=[model.fingerprint for model in listed],
+            avoid=effect.avoid,
+            same_weights=[model.fingerprint for model in allowed],
         )
 
     def _variants_for_stream(self, effect: PlanRequested, listed: Sequence[Model]) -> tuple[Model, ...]:
@@ -209,29 +215,29 @@ class Planner:
         """Plan a request on these variants, with the lookup budget that suits its history."""
         request = effect.request
         long_budget_s = max(self._lookup_budget_s, _LONG_LOOKUP_BUDGET_S)
-        was_held = effect.waited_for is WaitReason.NO_WORKER
-        if not models or not was_held:  # The usual case.
+        waited_for_worker = effect.waited_for is WaitReason.NO_WORKER
+        if not models or not waited_for_worker:  # The usual case.
             # A resumed stream's history is probably stored, and the catalog is busiest just after a node is lost.
             budget_s = long_budget_s if effect.fingerprint else self._lookup_budget_s
             return await self._hash_and_rank(effect, models, budget_s)
 
-        # The request was held. Hundreds of long prompts may be, so do not hash them while there is still no worker.
+        # Hundreds of long prompts may be waiting for a worker, so do not hash them while there is still none.
         if not self._has_ready_worker(request, models):
             return Plan(obstacle=no_worker(request))
         # Ask the catalog again. The model's last worker may have stored this conversation in its drain, after the
         # request's first lookup.
-        async with self._held_lookups:
+        async with self._lookups_after_wait:
             return await self._hash_and_rank(replace(effect, query_catalog=True), models, long_budget_s)
 
     async def _hash_and_rank(self, effect: PlanRequested, models: Sequence[Model], budget_s: float) -> Plan:
         """Plan the request, waiting at most `budget_s` in total for the catalog, plus an allowance for each token."""
         request = effect.request
         deadline_ms = now_ms() + budget_s * 1_000
-        variants = _hash_prompt(models, request)
+        prompts = _hash_for_variants(models, request)
         revision = 0
         steps = plan_steps(
             request,
-            variants,
+            prompts,
             self._fleet,
             now_ms,
             effect.avoid,
@@ -243,15 +249,15 @@ class Planner:
         if isinstance(step, Plan):  # A worker has the prompt on its device, so the catalog is not needed.
             self._metrics.record_lookup("covered")
 
-        # Each step before the plan is a question for the catalog, whose answer is written into the step:
-        # - `LookUp` asks for the entries of the whole prompt.
+        # Each step before the plan is a question for the catalog. `plan_steps` reads the answer from the step object:
+        # - `LookUp` asks for the entries of the whole prompt. Its answer replaces `step.prompts`.
         # - `HasMore` asks whether more than `step.tokens` of the prompt are stored. Its answer defaults to True.
         while not isinstance(step, Plan):
             if isinstance(step, LookUp):
                 budget_s += _LOOKUP_S_PER_TOKEN * request.max_cached_tokens
-                step.variants, revision = await self._look_up_chunks(step.variants, effect, budget_s)
+                step.prompts, revision = await self._look_up_chunks(step.prompts, effect, budget_s)
             elif effect.query_catalog:
-                step.answer = await self._lookups.has_more(step.variant, request, step.tokens, budget_s)
+                step.answer = await self._lookups.has_more(step.prompt, request, step.tokens, budget_s)
             step = next(steps)
             budget_s = max(0.0, deadline_ms - now_ms()) / 1_000
         return replace(step, revision=revision)
@@ -265,14 +271,16 @@ class Planner:
             for model in models
         )
 
-    async def _look_up_chunks(self, variants: Sequence[Variant], effect: PlanRequested, budget_s: float) -> _LookedUp:
+    async def _look_up_chunks(
+        self, prompts: Sequence[HashedPrompt], effect: PlanRequested, budget_s: float
+    ) -> _LookedUp:
         """Fill in the catalog's entries for each variant, from the cache alone if the effect says so."""
         if not effect.query_catalog:
-            return _LookedUp([self._lookups.from_cache(variant, effect.request) for variant in variants], revision=0)
-        lookups = (self._lookups.lookup(variant, effect.request, budget_s) for variant in variants)
+            return _LookedUp([self._lookups.from_cache(prompt, effect.request) for prompt in prompts], revision=0)
+        lookups = (self._lookups.lookup(prompt, effect.request, budget_s) for prompt in prompts)
         results = await asyncio.gather(*lookups)
         revision = max((result.revision for result in results), default=0)
-        return _LookedUp([result.variant for result in results], revision)
+        return _LookedUp([result.prompt for result in results], revision)
 
 
 def _refusal(detail: str) -> Plan:
@@ -292,16 +300,16 @@ def _has_free_capacity(plan: Plan, avoid: Collection[str]) -> bool:
     """Return whether the plan's best worker is not to be avoided, and need not preempt another request."""
     if not plan.ranked:
         return False
-    needs_preemption = plan.prompt.preempting_tenant is not None
+    needs_preemption = plan.prompt.preempting_tenant is not None  # It is set only if all workers are full.
     return plan.ranked[0].candidate.worker not in avoid and not needs_preemption
 
 
-def _hash_prompt(models: Sequence[Model], request: GenerationRequest) -> list[Variant]:
+def _hash_for_variants(models: Sequence[Model], request: GenerationRequest) -> list[HashedPrompt]:
     """Return the prompt's chain of chunk hashes for each variant, leaving out any for which hashing fails."""
-    variants = []
+    prompts = []
     for model in models:
         try:
-            variants.append(make_variant(model, request))
+            prompts.append(hash_prompt(model, request))
         except IdentityError as error:
             log.error("cannot hash the prompt for a model variant", fingerprint=model.fingerprint, reason=str(error))
-    return variants
+    return prompts

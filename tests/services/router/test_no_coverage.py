@@ -121,10 +121,10 @@ async def test_held_requests_are_not_shed_when_a_worker_appears() -> None:
 async def test_a_held_prompt_is_not_hashed_again_for_other_models_workers() -> None:
     async with running(pool=POOL) as harness, scripted_worker("late", Job.run) as late:
         held = await hold(harness, "other")
-        with patch.object(planner, "make_variant", wraps=planner.make_variant) as make_variant:
+        with patch.object(planner, "hash_prompt", wraps=planner.hash_prompt) as hash_prompt:
             await harness.catalog.put(late.endpoint)
             await (await harness.ingress.submit()).completed(tokens=4)
-        assert {call.args[1].model for call in make_variant.call_args_list} == {"m"}
+        assert {call.args[1].model for call in hash_prompt.call_args_list} == {"m"}
         held.cancel()
 
 

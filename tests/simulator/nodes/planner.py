@@ -17,7 +17,7 @@ from segue_router.routing.config import FactConfig
 from segue_router.routing.coverage import Coverage
 from segue_router.routing.fact_cache import FactCache
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import Variant
+from segue_router.routing.match import HashedPrompt
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
 from segue_router.routing.steps import HasMore, LookUp, plan_steps
 from segue_router.tunnel_pool.core.policy import PoolPolicy
@@ -60,11 +60,11 @@ class Planner:
         """Start planning. The result is delivered later, after the catalog's answers."""
         request = effect.request
         queue = self.env.queue
-        variant = Variant(self._model, workload.hash_chain(request.tokens[: request.max_cached_tokens]))
-        variants = [variant] if request.model == workload.MODEL_NAME else []
+        prompt = HashedPrompt(self._model, workload.hash_chain(request.tokens[: request.max_cached_tokens]))
+        prompts = [prompt] if request.model == workload.MODEL_NAME else []
         steps = plan_steps(
             request,
-            variants,
+            prompts,
             self.fleet,
             lambda: queue.now,
             effect.avoid,
@@ -104,26 +104,26 @@ class Planner:
     ) -> None:
         look_up = self._with_catalog_entries if is_fresh else self._with_cached_entries
         if isinstance(step, LookUp):
-            step.variants = [look_up(variant) for variant in step.variants]
+            step.prompts = [look_up(prompt) for prompt in step.prompts]
         elif effect.query_catalog:
-            variant = look_up(step.variant)
-            step.answer = any(entry and entry.chunk.end > step.tokens for entry in (*variant.entries, variant.tail))
+            prompt = look_up(step.prompt)
+            step.answer = any(entry and entry.chunk.end > step.tokens for entry in (*prompt.entries, prompt.tail))
         self._advance(effect, steps)
 
-    def _with_catalog_entries(self, variant: Variant) -> Variant:
+    def _with_catalog_entries(self, prompt: HashedPrompt) -> HashedPrompt:
         """Look up the prompt's chunks in the catalog, and cache the result."""
-        entries, tail = self.env.storage.catalog.look_up(variant.chain)
+        entries, tail = self.env.storage.catalog.look_up(prompt.chain)
         self.facts.put(workload.FINGERPRINT, entries if tail is None else (*entries, tail), self.env.queue.now)
-        return replace(variant, entries=entries, tail=tail)
+        return replace(prompt, entries=entries, tail=tail)
 
-    def _with_cached_entries(self, variant: Variant) -> Variant:
+    def _with_cached_entries(self, prompt: HashedPrompt) -> HashedPrompt:
         """Look up the prompt's chunks in the results of earlier lookups."""
-        hashes = [chunk.hash for chunk in variant.chain.chunks]
+        hashes = [chunk.hash for chunk in prompt.chain.chunks]
         entries = self.facts.known(workload.FINGERPRINT, hashes, self.env.queue.now).entries
         if len(entries) < len(hashes):
-            return replace(variant, entries=entries)
-        tails = (self.facts.entry(workload.FINGERPRINT, link.hash) for link in reversed(variant.chain.tails()))
-        return replace(variant, entries=entries, tail=next((tail for tail in tails if tail is not None), None))
+            return replace(prompt, entries=entries)
+        tails = (self.facts.entry(workload.FINGERPRINT, link.hash) for link in reversed(prompt.chain.tails()))
+        return replace(prompt, entries=entries, tail=next((tail for tail in tails if tail is not None), None))
 
     def _apply_defect(self, plan: Plan) -> Plan:
         if not self.defects:

@@ -230,7 +230,7 @@ class RouterNode(SimulatedProcess):
             match effect:
                 case discovery.Elect():
                     self.send(effect.tunnel, ElectTunnel(effect.term, effect.sequence))
-                case discovery.AskSnapshot():
+                case discovery.AskFullReport():
                     self.send(effect.tunnel, SnapshotRequest())
                 case discovery.HeartbeatAccepted(heartbeat):
                     self.fleet.observe(effect, self.env.queue.now)

@@ -38,7 +38,7 @@ from segue_router.routing.config import RoutingConfig
 from segue_router.routing.discovery import HeartbeatAccepted
 from segue_router.routing.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import Variant
+from segue_router.routing.match import HashedPrompt
 from segue_router.routing.plan import Plan
 from segue_router.routing.steps import LookUp, plan_steps
 from segue_worker.paging.advertised import AdvertisedPrefixes, ResidencyUpdate
@@ -81,14 +81,14 @@ class SeguePolicy(Policy):
         tokens = TokenIds.from_bytes(bytes(request.input_tokens * TOKEN_BYTES))
         generation = GenerationRequest(self._request_id(index), "m", tokens, len(tokens), max(1, request.output_tokens))
         chain = chains.Chain(_ROOT_HASH, 0, tuple(_chunks(request)), chunking=_CHUNKING)
-        steps = plan_steps(generation, [Variant(_MODEL, chain)], self._fleet, lambda: now_ms)
+        steps = plan_steps(generation, [HashedPrompt(_MODEL, chain)], self._fleet, lambda: now_ms)
 
         # The planner yields its questions for the catalog, which are answered in place, and finally the plan.
         step = next(steps)
         while not isinstance(step, Plan):
             entries = tuple(self._catalog_entries(request, chain, now_ms))
             if isinstance(step, LookUp):
-                step.variants = [Variant(_MODEL, chain, entries)]
+                step.prompts = [HashedPrompt(_MODEL, chain, entries)]
             else:
                 step.answer = len(entries) * BLOCK_TOKENS > step.tokens
             step = next(steps)

@@ -186,7 +186,7 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
             raise CatalogUnavailableError(str(error), remedy="start the catalog", retry_after_s=1.0) from None
         except IdentityError as error:
             raise InvalidRequestError(str(error), remedy="give 64 hex digits, or none") from None
-        if not explanation.variants:
+        if not explanation.prompts:
             raise UnknownModelError(
                 f"model {request.model!r} is not known",
                 remedy="Catalog/ListModels shows the served names",

@@ -12,7 +12,7 @@ from segue.protocol.wire.convert import to_proto
 from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.planner import Explanation
 from segue_router.routing.discovery import WorkerRecord
-from segue_router.routing.match import Variant
+from segue_router.routing.match import HashedPrompt
 from segue_router.workers.monitor import WorkerMonitor
 
 
@@ -25,36 +25,36 @@ def explain_response(explanation: Explanation) -> router_pb2.ExplainResponse:
         response.ranked.append(candidate)
     for pruned in explanation.plan.pruned:
         response.pruned.add(reason=pruned.reason, count=pruned.count)
-    for variant in explanation.variants:
-        response.chains.append(_explained_chain(variant))
+    for prompt in explanation.prompts:
+        response.chains.append(_explained_chain(prompt))
     if explanation.plan.obstacle is not None:
         response.infeasible = explanation.plan.obstacle.detail
     return response
 
 
-def _explained_chain(variant: Variant) -> router_pb2.ExplainedChain:
+def _explained_chain(prompt: HashedPrompt) -> router_pb2.ExplainedChain:
     """List the prompt's full chunks and its tail (a final partial chunk), marking those in object storage.
 
     A model's sliding windows or recurrent state may be stored only at some boundaries. The chunks after the last such
     boundary cannot be restored, and so are not marked.
 
     Args:
-        variant: Its `chain` has the hashes of the prompt's own chunks and tail. Its `entries` are the catalog's entries
+        prompt: Its `chain` has the hashes of the prompt's own chunks and tail. Its `entries` are the catalog's entries
             for the leading chunks, and its `tail` is the entry of a stored tail that directly follows them.
     """
-    chain = variant.chain
-    message = router_pb2.ExplainedChain(fingerprint=variant.model.fingerprint, root=chain.base)
+    chain = prompt.chain
+    message = router_pb2.ExplainedChain(fingerprint=prompt.model.fingerprint, root=chain.base)
 
     # A chunk has receipts once its objects are uploaded.
-    restorable_count = variant.model.restorable(variant.entries)
-    restorable = variant.entries[:restorable_count]
+    restorable_count = prompt.model.restorable(prompt.entries)
+    restorable = prompt.entries[:restorable_count]
     durable = {entry.chunk.hash for entry in restorable if entry.chunk.receipts}
     for node in chain.chunks:
         message.nodes.append(_chain_node(node, durable=node.hash in durable))
 
     # A stored tail may be shorter than the prompt's own. It counts only if it follows the prompt's last full chunk.
-    known_end = variant.entries[-1].chunk.end if variant.entries else 0
-    stored_tail = variant.tail
+    known_end = prompt.entries[-1].chunk.end if prompt.entries else 0
+    stored_tail = prompt.tail
     if stored_tail is not None and known_end == chain.full_end:
         tail = stored_tail.chunk
         message.nodes.add(hash=tail.hash, start=tail.start, end=tail.end, durable=True, tail=True)

@@ -1,6 +1,6 @@
 """Find out which KV cache chunks of a prompt are in the object store, without delaying the request for long.
 
-The planner calls this with a `Variant`, whose `chain` has the hashes of the prompt's full chunks under one model
+The planner calls this with a `HashedPrompt`, whose `chain` has the hashes of the prompt's full chunks under one model
 variant. It gets back a copy with the catalog's `entries` for the leading chunks, and the entry of a `tail` after them.
 Each call has a budget, which is the longest time that it waits for the catalog.
 
@@ -39,7 +39,7 @@ from segue.service.logs import get_logger
 from segue_router.clock import Spawn, now_ms
 from segue_router.metrics import RouterMetrics
 from segue_router.routing.fact_cache import FactCache, KnownPrefix
-from segue_router.routing.match import Variant
+from segue_router.routing.match import HashedPrompt
 
 _RPC_TIMEOUT_S = 2.0  # Or the request's budget, if that is longer.
 _HANG_MS = 500.0
@@ -62,9 +62,9 @@ class _Fetch:
 
 @dataclass(frozen=True, slots=True)
 class LookupResult:
-    """A model variant with its known chunks. `revision` is the etcd revision, or 0 if only the cache was used."""
+    """A prompt with its known chunks. `revision` is the etcd revision, or 0 if only the cache was used."""
 
-    variant: Variant
+    prompt: HashedPrompt
     revision: int = 0
 
 
@@ -81,91 +81,91 @@ class ChunkLookup:
         self._is_down = False  # A lookup has used up its retries, and none has succeeded since.
         self._fetches: dict[str, _Fetch] = {}  # Those that can be shared, by their first uncached chunk's hash.
 
-    def from_cache(self, variant: Variant, request: GenerationRequest) -> Variant:
-        """Return `variant` with the prompt's cached chunk entries filled in."""
-        entries = self._known(variant).entries
-        return replace(variant, entries=entries, tail=self._cached_tail(variant, request, _end_of(entries)))
+    def from_cache(self, prompt: HashedPrompt, request: GenerationRequest) -> HashedPrompt:
+        """Return `prompt` with the prompt's cached chunk entries filled in."""
+        entries = self._known(prompt).entries
+        return replace(prompt, entries=entries, tail=self._cached_tail(prompt, request, _end_of(entries)))
 
-    async def has_more(self, variant: Variant, request: GenerationRequest, tokens: int, budget_s: float) -> bool:
+    async def has_more(self, prompt: HashedPrompt, request: GenerationRequest, tokens: int, budget_s: float) -> bool:
         """Return whether the catalog is known to have more than `tokens` of the prompt.
 
         The catalog is asked about one chunk only. For 600 tokens and chunks of 256, that is positions [512, 768). The
         answer is yes if that chunk is stored, or a tail that begins at 512 and ends after 600.
         """
-        if not variant.model.groups:  # Without layer groups, its engine stores no KV cache.
+        if not prompt.model.groups:  # Without layer groups, its engine stores no KV cache.
             return False
 
         # Ask about the chunk that contains the next token.
-        size = variant.chain.chunking.chunk_tokens
+        size = prompt.chain.chunking.chunk_tokens
         start = tokens - tokens % size
         if self._is_hung(budget_s) or self._in_flight >= _MAX_IN_FLIGHT:
             self._metrics.record_lookup("skipped")
         else:
-            fetch = self._start_fetch(variant, request, start, start + size, budget_s)
+            fetch = self._start_fetch(prompt, request, start, start + size, budget_s)
             await self._wait(fetch, budget_s)
 
         # A successful fetch has filled the cache. `hash_at` gives the hash of the chunk that ends at a position.
-        if self.cache.entry(variant.model.fingerprint, variant.chain.hash_at(start + size)):
+        if self.cache.entry(prompt.model.fingerprint, prompt.chain.hash_at(start + size)):
             return True
-        tail = self._cached_tail(variant, request, start)
+        tail = self._cached_tail(prompt, request, start)
         return tail is not None and tail.chunk.end > tokens
 
     async def lookup(
-        self, variant: Variant, request: GenerationRequest, budget_s: float, *, force_refresh: bool = False
+        self, prompt: HashedPrompt, request: GenerationRequest, budget_s: float, *, force_refresh: bool = False
     ) -> LookupResult:
         """Fetch the prompt's missing chunk entries. A slow or unavailable catalog leaves just the cached ones.
 
         Args:
-            variant: The model variant and the prompt's hash chain under it.
+            prompt: The prompt, hashed for one model variant.
             request: The request being planned.
             budget_s: Maximum wait. A later response still fills the cache for the next request.
             force_refresh: Fetch the whole chain even if it is cached.
         """
-        if not variant.model.groups:  # Its engine stores no KV cache.
-            return LookupResult(variant)
+        if not prompt.model.groups:  # Its engine stores no KV cache.
+            return LookupResult(prompt)
         if not force_refresh and self._is_hung(budget_s):
             self._metrics.record_lookup("skipped")
-            return LookupResult(self.from_cache(variant, request))
-        usable = self._usable_prefix(variant)
+            return LookupResult(self.from_cache(prompt, request))
+        usable = self._usable_prefix(prompt)
 
         # Join another request's fetch that begins at the same chunk.
-        shared = None if force_refresh else self._fetches.get(_first_uncached_hash(variant, usable.entries))
+        shared = None if force_refresh else self._fetches.get(_first_uncached_hash(prompt, usable.entries))
         if shared is not None:
             started_ms = now_ms()
             cached_before = len(usable.entries)
             self._metrics.record_lookup("shared")
             await asyncio.wait({shared.task}, timeout=budget_s)
-            usable = self._usable_prefix(variant)
+            usable = self._usable_prefix(prompt)
             # If the other fetch added nothing, it was late or failed, or the catalog lacks the shared chunk and thus
             # all later ones. A second fetch would not help. Otherwise this prompt may go on differently and need one.
-            found_nothing = len(self._known(variant).entries) <= cached_before
-            if found_nothing or self._is_fully_cached(variant, usable.entries, request):
-                return LookupResult(self.from_cache(variant, request), shared.revision)
+            found_nothing = len(self._known(prompt).entries) <= cached_before
+            if found_nothing or self._is_fully_cached(prompt, usable.entries, request):
+                return LookupResult(self.from_cache(prompt, request), shared.revision)
             budget_s = max(0.0, budget_s - (now_ms() - started_ms) / 1_000)
 
         refresh_all = force_refresh or usable.stale
-        if not refresh_all and self._is_fully_cached(variant, usable.entries, request):
-            return LookupResult(self.from_cache(variant, request))
+        if not refresh_all and self._is_fully_cached(prompt, usable.entries, request):
+            return LookupResult(self.from_cache(prompt, request))
         if self._in_flight >= _MAX_IN_FLIGHT:
             self._metrics.record_lookup("skipped")
-            return LookupResult(self.from_cache(variant, request))
+            return LookupResult(self.from_cache(prompt, request))
 
         # Fetch the rest, and let other requests join.
         start = 0 if refresh_all else _end_of(usable.entries)
-        fetch = self._start_fetch(variant, request, start, request.max_cached_tokens, budget_s)
-        first_hash = _first_uncached_hash(variant, usable.entries)
+        fetch = self._start_fetch(prompt, request, start, request.max_cached_tokens, budget_s)
+        first_hash = _first_uncached_hash(prompt, usable.entries)
         if first_hash and first_hash not in self._fetches:
             self._fetches[first_hash] = fetch
             fetch.task.add_done_callback(lambda _: self._fetches.pop(first_hash))
         await self._wait(fetch, budget_s)
-        return LookupResult(self.from_cache(variant, request), fetch.revision)
+        return LookupResult(self.from_cache(prompt, request), fetch.revision)
 
     def _start_fetch(
-        self, variant: Variant, request: GenerationRequest, start: int, end: int, budget_s: float
+        self, prompt: HashedPrompt, request: GenerationRequest, start: int, end: int, budget_s: float
     ) -> _Fetch:
         fetch = _Fetch(timeout_s=max(_RPC_TIMEOUT_S, budget_s))
         self._in_flight += 1
-        fetch.task = self._spawn(self._fetch(variant, request, start, end, fetch), "chunk lookup")
+        fetch.task = self._spawn(self._fetch(prompt, request, start, end, fetch), "chunk lookup")
         return fetch
 
     async def _wait(self, fetch: _Fetch, budget_s: float) -> None:
@@ -179,47 +179,51 @@ class ChunkLookup:
         since_ms = self._unanswered_since_ms
         return since_ms is not None and now_ms() - since_ms > max(_HANG_MS, budget_s * 1_000)
 
-    def _usable_prefix(self, variant: Variant) -> KnownPrefix:
+    def _usable_prefix(self, prompt: HashedPrompt) -> KnownPrefix:
         """Return the cached entries up to the last boundary at which a restore can end.
 
         That is all of them, unless the model has sliding windows or recurrent state that only some chunks store.
         """
-        known = self._known(variant)
-        return KnownPrefix(entries=known.entries[: variant.model.restorable(known.entries)], stale=known.stale)
+        known = self._known(prompt)
+        return KnownPrefix(entries=known.entries[: prompt.model.restorable(known.entries)], stale=known.stale)
 
-    def _known(self, variant: Variant) -> KnownPrefix:
+    def _known(self, prompt: HashedPrompt) -> KnownPrefix:
         """Return the cached entries of the prompt's chunks up to the first gap, and whether any of them is stale."""
-        return self.cache.known(variant.model.fingerprint, [node.hash for node in variant.chain.chunks], now_ms())
+        return self.cache.known(prompt.model.fingerprint, [node.hash for node in prompt.chain.chunks], now_ms())
 
-    def _cached_tail(self, variant: Variant, request: GenerationRequest, start: int) -> ChunkEntry | None:
+    def _cached_tail(self, prompt: HashedPrompt, request: GenerationRequest, start: int) -> ChunkEntry | None:
         """Return the longest cached tail that begins at `start`, which is the end of a full chunk or 0."""
-        chain = variant.chain
+        chain = prompt.chain
         rest = request.tokens[start : min(request.max_cached_tokens, start + chain.chunking.chunk_tokens)]
         longest_first = reversed(tails_after(chain.hash_at(start), rest, start, chain.chunking))
         for tail in longest_first:
-            entry = self.cache.entry(variant.model.fingerprint, tail.hash)
+            entry = self.cache.entry(prompt.model.fingerprint, tail.hash)
             if entry is not None:
                 return entry
         return None
 
-    def _is_fully_cached(self, variant: Variant, entries: tuple[ChunkEntry, ...], request: GenerationRequest) -> bool:
+    def _is_fully_cached(
+        self, prompt: HashedPrompt, entries: tuple[ChunkEntry, ...], request: GenerationRequest
+    ) -> bool:
         """Return whether every full chunk and the longest possible tail are cached."""
-        if len(entries) < len(variant.chain.chunks):
+        if len(entries) < len(prompt.chain.chunks):
             return False
 
         # A tail's length is a multiple of `tail_tokens`. If that is 16, and 87 reusable tokens follow the last full
         # chunk (which ends at `full_end`), the longest tail has 80.
-        step = variant.chain.chunking.tail_tokens
-        longest = (request.max_cached_tokens - variant.chain.full_end) // step * step
+        step = prompt.chain.chunking.tail_tokens
+        longest = (request.max_cached_tokens - prompt.chain.full_end) // step * step
         if not longest:
             return True
-        tail = self._cached_tail(variant, request, _end_of(entries))
-        return tail is not None and tail.chunk.end == variant.chain.full_end + longest
+        tail = self._cached_tail(prompt, request, _end_of(entries))
+        return tail is not None and tail.chunk.end == prompt.chain.full_end + longest
 
-    async def _fetch(self, variant: Variant, request: GenerationRequest, start: int, end: int, fetch: _Fetch) -> None:
+    async def _fetch(
+        self, prompt: HashedPrompt, request: GenerationRequest, start: int, end: int, fetch: _Fetch
+    ) -> None:
         """Look up the prompt's positions [start, end), and cache the result."""
-        fingerprint = variant.model.fingerprint
-        after = variant.chain.hash_at(start) if start else ""  # The chunk from which the catalog continues hashing.
+        fingerprint = prompt.model.fingerprint
+        after = prompt.chain.hash_at(start) if start else ""  # The chunk from which the catalog continues hashing.
         query = chunks_pb2.LookupRequest(
             fingerprint=fingerprint, tenant_salt=request.tenant_salt, after=after, start=start
         )
@@ -229,7 +233,7 @@ class ChunkLookup:
             response = await self._call(query, fetch.timeout_s)
             if response is None:
                 self._metrics.record_lookup("failed")
-                await self._probe_while_hung(query, variant.chain.chunking.chunk_tokens)
+                await self._probe_while_hung(query, prompt.chain.chunking.chunk_tokens)
                 return
         finally:
             self._in_flight -= 1
@@ -237,8 +241,8 @@ class ChunkLookup:
         entries = [from_proto(ChunkEntry, entry) for entry in response.entries]
         # Forget the chunks that the response omits, which may have been deleted. If chunks 2 to 5 were asked for and
         # one entry came back, those are chunks 3 to 5.
-        size = variant.chain.chunking.chunk_tokens
-        omitted = variant.chain.chunks[start // size + len(entries) : end // size]
+        size = prompt.chain.chunking.chunk_tokens
+        omitted = prompt.chain.chunks[start // size + len(entries) : end // size]
         self.cache.forget(fingerprint, (node.hash for node in omitted))
         if response.HasField("tail"):
             entries.append(from_proto(ChunkEntry, response.tail))
@@ -289,7 +293,7 @@ def _end_of(entries: tuple[ChunkEntry, ...]) -> int:
     return entries[-1].chunk.end if entries else 0
 
 
-def _first_uncached_hash(variant: Variant, cached: tuple[ChunkEntry, ...]) -> str:
+def _first_uncached_hash(prompt: HashedPrompt, cached: tuple[ChunkEntry, ...]) -> str:
     """Return the hash of the first full chunk that is not cached, or an empty string if all are."""
-    chunks = variant.chain.chunks
+    chunks = prompt.chain.chunks
     return chunks[len(cached)].hash if len(cached) < len(chunks) else ""

@@ -73,8 +73,8 @@ class Phase(StrEnum):
 class Deadline:
     """The time by which a request needs its next token.
 
-    Most tokens bypass the machine, and so cannot renew the deadline as they arrive. Instead, the machine compares the
-    request's token count with `token_index` whenever the deadline's timer fires.
+    Most tokens arrive in token runs, which bypass the machine and so cannot renew the deadline. Instead, the machine
+    checks whenever the deadline's timer fires whether token `token_index` has been delivered, and renews it if so.
     """
 
     timeout_ms: float  # The longest wait for any one token.
@@ -95,11 +95,11 @@ class Attempt:
     """One offer of a request to a worker, and the progress made on it."""
 
     assignment: AssignmentId
-    choice: int  # The index of `candidate` in `CurrentPlan.ranked`. It is unrelated to the client's `n` choices.
+    rank: int  # The index of `candidate` in `CurrentPlan.ranked`.
     candidate: Candidate
     offered_ms: float
-    resumed_at: int  # The index of its first token.
-    ttft_ms: float | None = None  # From the offer to the first token, once that has arrived.
+    resumed_at: int  # The index of its first token, which is 0 unless it continues an answer.
+    ttft_ms: float | None = None  # From the offer to the first token's arrival at the router, once it has arrived.
     success_reported: bool = False  # Whether routing has been told that the worker ran it well.
     usage: Usage = NO_USAGE  # The worker's latest report of its token counts.
     timings: Timings = NO_TIMINGS  # The worker's latest report of its measured times.
@@ -137,7 +137,7 @@ class Attempt:
         """Describe the attempt for the decision record, once it has ended."""
         return AttemptRecord(
             attempt=self.assignment.attempt,
-            choice=self.choice,
+            choice=self.rank,
             outcome=outcome,
             decline=decline,
             detail=detail,
@@ -149,7 +149,8 @@ class Attempt:
 
     def measurement(self) -> AttemptMeasured:
         """Build the sample with which routing calibrates its predictions, once the result is stored."""
-        # The router measures a longer TTFT than the worker. The difference is the network's round trip.
+        # The router's TTFT (`self.ttft_ms`) exceeds the worker's (`self.timings.ttft_ms`) by the network's round trip.
+        # That is added to `first_token_ms`, the first decode step, with which routing learns its fixed overhead.
         round_trip_ms = 0.0 if self.ttft_ms is None else max(0.0, self.ttft_ms - self.timings.ttft_ms)
         timings = replace(self.timings, first_token_ms=self.timings.first_token_ms + round_trip_ms)
 
@@ -174,12 +175,12 @@ def _tier_used(planned: Tier, usage: Usage) -> Tier:
 class Attempts:
     """A request's attempts. At most one is active at a time."""
 
-    last_number: int = 0  # Numbering continues from that of the request's previous router, if it had one.
+    last_number: int = 0  # The latest attempt's number. The numbers continue from those of an earlier submission.
     fingerprint: str = ""  # The variant that generated the latest token. It is empty before the first.
     active: Attempt | None = None  # Set exactly in the phases OFFERED, ACCEPTED and STREAMING.
     last: Attempt | None = None  # The most recent attempt, even if it has ended.
     first_streamed: Attempt | None = None  # The first attempt that delivered tokens.
-    first_usage: Usage | None = None  # The usage of `first_streamed`, whose cache hits the client is told.
+    first_usage: Usage | None = None  # The usage of `first_streamed`. The client's usage reports its cache hits.
     workers: tuple[str, ...] = ()  # The workers that have delivered tokens, in order.
     preempted: bool = False  # Whether a worker has preempted the request since its last token.
 
@@ -224,7 +225,10 @@ class Attempts:
 
 @dataclass(slots=True)
 class CurrentPlan:
-    """A request's latest plan that had candidates, and the attempts made from it. The next such plan replaces it."""
+    """The plan from which a request is being offered, and the attempts made from it.
+
+    A new plan replaces it only if the new plan has candidates. Otherwise its obstacle is kept in `QueueWait`.
+    """
 
     source: Plan = NO_PLAN  # As the planner returned it.
     ranked: tuple[RankedCandidate, ...] = ()  # The candidates that may be tried, best first.
@@ -234,8 +238,8 @@ class CurrentPlan:
 
     # The request's state when the plan was adopted, for the decision record.
     adopted_ms: float = 0.0
-    resumed_at: int = 0
-    avoid: tuple[str, ...] = ()
+    resumed_at: int = 0  # The index of the next token.
+    avoid: tuple[str, ...] = ()  # The workers that had recently failed the request.
 
     def keep_candidates(self, should_keep: Callable[[Candidate], bool]) -> None:
         """Drop the remaining candidates for which `should_keep` returns False."""
@@ -250,7 +254,7 @@ class CurrentPlan:
             self.out_of_capacity = False
         match rule.next_offer:
             case NextOffer.SAME_CANDIDATE:
-                self.remaining.insert(0, ended.choice)
+                self.remaining.insert(0, ended.rank)
             case NextOffer.NEXT_CANDIDATE:
                 pass  # The ended attempt's candidate was removed when it got the offer.
             case NextOffer.OTHER_WORKER:
@@ -264,10 +268,11 @@ class QueueWait:
     """A request's place in the fair queue, and the state of its current wait."""
 
     arrival: int  # A sequence number, which orders the requests of a tenant.
-    # Whether a worker has accepted the request, or another slice or choice of the same client request. It is then never
-    # refused because of overload.
+    # Whether a worker has accepted any part of the client's request: this submission, an earlier slice of its answer,
+    # or another of its `n` answers. An admitted request is never refused because of overload.
     admitted: bool
-    # The request's queue entry while it is being tried after a wakeup, until it is accepted, ends or queues again.
+    # When the queue picks a request for another try, it takes the request's entry out and the entry is kept here. It
+    # is cleared when the request is accepted, ends or queues again.
     checked_out: Waiter | None = None
     timer: TimerId | None = None  # Set while a timer limits the wait.
     obstacle: Obstacle | None = None  # Why its latest plan had no candidate.
@@ -276,7 +281,11 @@ class QueueWait:
 
 @dataclass(slots=True, eq=False)
 class Handover:
-    """The progress of moving one stream off a worker that is leaving. See `handovers`."""
+    """The progress of moving one stream off a worker that is leaving.
+
+    While the stream runs on, the router sends prefetches of its tokens so far to another worker, the successor. Each
+    prefetch is a request with its own `RequestState`. The stream switches once the successor has caught up.
+    """
 
     stream: RequestState
     source: Attempt  # The stream's attempt on the leaving worker.
@@ -317,8 +326,8 @@ class RequestState:
     has_other_router: bool = False  # Whether the ingress can try another router if this one refuses the request.
 
     phase: Phase = Phase.PLANNING
-    plan_id: int = 0  # Identifies the latest plan that was requested.
-    plans_requested: int = 0
+    plan_id: int = 0  # Identifies the latest plan that was requested, among those of all requests.
+    plans_requested: int = 0  # How often this submission has been planned.
     plan: CurrentPlan = field(default_factory=CurrentPlan)
     failures: Failures = field(default_factory=Failures)
     crashes: CrashHistory = field(default_factory=CrashHistory)
@@ -389,12 +398,12 @@ class RequestState:
 
     def begin_attempt(self, now_ms: float) -> Attempt:
         """Make an attempt on the plan's best remaining candidate the active attempt, and return it."""
-        choice = self.plan.remaining.pop(0)
+        rank = self.plan.remaining.pop(0)
         self.attempts.last_number += 1
         attempt = Attempt(
             assignment=AssignmentId(self.request_id, self.attempts.last_number),
-            choice=choice,
-            candidate=self.plan.ranked[choice].candidate,
+            rank=rank,
+            candidate=self.plan.ranked[rank].candidate,
             offered_ms=now_ms,
             resumed_at=self.delivered,
         )
@@ -403,16 +412,23 @@ class RequestState:
         return attempt
 
     def prepare_retry(self, ended: Attempt, rule: RetryRule, detail: str) -> None:
-        """Apply `rule` after an attempt has ended without completing the answer."""
+        """Update the plan and the failures after an attempt has ended without completing the answer.
+
+        Args:
+            ended: The attempt.
+            rule: The consequences of the way in which it ended, such as where the next offer goes.
+            detail: A description of the cause.
+        """
         if self.delivered > ended.resumed_at:
             # The attempt has delivered tokens, so the input has grown and the plan is out of date.
             rule = replace(rule, next_offer=NextOffer.NEW_PLAN, out_of_capacity=False)
         self.plan.advance(ended, rule)
         self.failures.record(rule, ended.candidate.worker, detail)
         if rule.double_attempt_number:
-            # The worker knows this number from an earlier submission, so skip ahead. `begin_attempt` adds 1, and
-            # attempt 5 is thus followed by attempt 10.
-            self.attempts.last_number = 2 * self.attempts.last_number - 1
+            # The worker has declined the attempt as a duplicate, because an earlier submission used its number or a
+            # higher one. Doubling passes the used numbers in a few offers.
+            next_number = 2 * self.attempts.last_number
+            self.attempts.last_number = next_number - 1  # `begin_attempt` adds 1.
 
     def attempt_request(self, now_ms: float) -> GenerationRequest:
         """Build the request for a new attempt: delivered tokens are appended, and `max_new_tokens` is reduced."""
@@ -433,7 +449,8 @@ class RequestState:
         A tenant is not charged for the router's own prefetches.
 
         Args:
-            process: The worker process, if the request waits until that process has fewer unanswered offers.
+            reason: What the request waits for.
+            process: With `WaitReason.OFFER_SLOT`, the worker process that has too many unanswered offers.
         """
         request = self.request
         goes_first = self.interrupted and not request.is_background

@@ -22,6 +22,7 @@ The pipeline reads a `fleet.Fleet`, the router's view of its workers, which cont
 - `tier_index`: the chunks in their RAM and on their SSDs.
 - `calibration`: their measured speed.
 - `suspension`: the workers that fail too many requests to get more.
+- `active_bursts`: the workers that recent requests with a shared new prefix have gone to.
 
 The fleet is updated by `discovery`, from heartbeats, and by `feedback`, from the router's own offers. `fact_cache`
 caches catalog lookups, and `config` lists the parameters.

@@ -36,7 +36,7 @@ _SPREAD_SLACK = 0.5  # Spreading may delay a request by this share of the prefil
 
 def initial_tiebreak(match: PrefixMatch, prefill_ms_per_token: float, min_prefill_ms: float) -> TieBreak:
     """Break ties by the first uncached chunk if the uncached chunks take at least `min_prefill_ms` to prefill."""
-    chain = match.variant.chain
+    chain = match.prompt.chain
     cached = max([match.stored_tokens, *match.local_tokens.values()])  # The longest prefix that is cached anywhere.
     new_tokens = chain.full_end - cached  # Up to the end of the prompt's last whole chunk.
     if new_tokens <= 0 or new_tokens * prefill_ms_per_token < min_prefill_ms:
@@ -47,8 +47,8 @@ def initial_tiebreak(match: PrefixMatch, prefill_ms_per_token: float, min_prefil
 
 def burst_tokens(match: PrefixMatch, fleet: Fleet, now_ms: float) -> int:
     """Return the length of the prefix that a prompt shares with the first request of an active burst, or 0."""
-    chunks = match.variant.chain.chunks
-    burst = fleet.active_burst(chunks, now_ms)
+    chunks = match.prompt.chain.chunks
+    burst = fleet.bursts.find(chunks, now_ms)
     if burst is None:
         return 0
     return max((chunk.end for chunk in chunks if chunk.hash in burst.chunk_hashes), default=0)
@@ -72,8 +72,8 @@ class BurstPolicy:
 
     def burst(self, tiebreak: TieBreak) -> Burst | None:
         """Return the burst that the request belongs to, or the one that it starts if it is offered."""
-        chunks = self.match.variant.chain.chunks
-        burst = self.fleet.active_burst(chunks, self.now_ms)
+        chunks = self.match.prompt.chain.chunks
+        burst = self.fleet.bursts.find(chunks, self.now_ms)
         if burst is None and tiebreak.key:  # `initial_tiebreak` sets a key only for a long, new prefix.
             hashes = frozenset(chunk.hash for chunk in chunks)
             return Burst(tiebreak.key, hashes, self.now_ms + self.fleet.config.burst_window_ms)
@@ -86,7 +86,7 @@ class BurstPolicy:
         with the best candidate even if they are up to 400 ms slower.
         """
         best = self.ranked[0]
-        chunk_tokens = self.match.variant.chain.chunking.chunk_tokens
+        chunk_tokens = self.match.prompt.chain.chunking.chunk_tokens
         tokens = best.cached_tokens - best.cached_tokens % chunk_tokens  # Other workers can fetch only whole chunks.
         if len(burst.workers) <= self.fleet.config.burst_min_requests or not self._is_long(tokens):
             return None

@@ -4,10 +4,10 @@ Workers measure their own speed and send it in heartbeats. It is adjusted as fol
 
 - Reports are noisy, so they are averaged over heartbeats (`CostModel.update`).
 - A worker's prefill rate may be biased, so it is corrected by the times of finished requests (`CostModel.learn`).
-- Some noise remains, so prefill rates close to the fleet's median are treated as equal (`snap_to_median`).
+- Some noise remains, so prefill rates close to the workers' median are treated as equal (`snap_to_median`).
 - Round trips and bookkeeping appear in no rate, so they are learned as a fixed time (`OverheadEstimator`).
 
-The fleet keeps a `CostModel` for each worker and one `OverheadEstimator`. It updates them, and `score` reads them.
+`Fleet` keeps a `CostModel` for each worker and one `OverheadEstimator`. It updates them, and `score` reads them.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ DEFAULT_MS_PER_BYTE = 1e-6
 
 SMOOTHING_FACTOR = 0.05  # The share of the newest heartbeat in the moving average.
 CORRECTION_BOUNDS = (0.6, 1.6)  # The lowest and highest factor by which a reported prefill rate is corrected.
-SNAP_TOLERANCE = 0.1
+SNAP_TOLERANCE = 0.1  # Prefill rates within this fraction of the median count as equal.
 MAX_OVERHEAD_MS = 100.0  # The limit on the learned overhead, unless a decode step takes longer.
 _CORRECTION_DECAY = 0.99  # The correction covers about the last hundred requests.
 _CORRECTION_PRIOR_MS = 1_000.0  # A new worker starts with this much correctly predicted prefill.
 _OUTLIER_RATIO = 3.0  # A measured prefill counts as at most this multiple of its prediction.
-_OVERHEAD_SAMPLES = 15
+_OVERHEAD_SAMPLES = 15  # The overhead is the median of this many recent errors.
 _OVERHEAD_MAX_AGE = 256  # A tier's samples are dropped after this many newer samples from the model's other tiers.
 _MAX_OVERHEADS = 512  # Pairs of a model and a tier. Each rollout leaves some behind.
 
@@ -64,18 +64,18 @@ class CostModel:
         self._device_ms_per_byte = DEFAULT_MS_PER_BYTE
         # Decaying sums of recent prefill times: as measured, and as the worker's uncorrected rate predicted them.
         self._measured_ms = _CORRECTION_PRIOR_MS
-        self._reported_ms = _CORRECTION_PRIOR_MS
+        self._uncorrected_ms = _CORRECTION_PRIOR_MS
 
     def prefill_ms_per_token(self, prompt_tokens: int) -> float:
         """Return the reported prefill rate for a prompt of this length, without the correction."""
-        rate = _bucket_value(self._prefill, prompt_tokens, DEFAULT_PREFILL_MS_PER_TOKEN)
+        rate = _value_for_size(self._prefill, prompt_tokens, DEFAULT_PREFILL_MS_PER_TOKEN)
         if prompt_tokens > self._longest_prefill > 0:
             return extrapolate_prefill(rate, self._longest_prefill, prompt_tokens)
         return rate
 
     def decode_step_ms(self, batch_size: int) -> float:
         """Return the time of one decode step over this many sequences."""
-        return _bucket_value(self._decode, batch_size, DEFAULT_DECODE_STEP_MS) if batch_size else 0.0
+        return _value_for_size(self._decode, batch_size, DEFAULT_DECODE_STEP_MS) if batch_size else 0.0
 
     def transfer_ms(self, tier: Tier, size: float) -> float:
         """Return the time to read `size` bytes from a tier into host memory."""
@@ -96,13 +96,15 @@ class CostModel:
         factor = max(SMOOTHING_FACTOR, 1 / self._reports)  # The first reports form a plain mean.
         prefill = {cost.up_to_tokens: cost.ms_per_token for cost in heartbeat.prefill}
         decode = {cost.lanes: cost.step_ms for cost in heartbeat.decode}
-        measured = [cost for cost in heartbeat.tiers if cost.bytes_per_ms > 0]
+        measured_tiers = [cost for cost in heartbeat.tiers if cost.bytes_per_ms > 0]
+        latency_ms = {cost.tier: cost.latency_ms for cost in measured_tiers}
+        ms_per_byte = {cost.tier: 1 / cost.bytes_per_ms for cost in measured_tiers}
 
         self._prefill = _blend(self._prefill, prefill, factor)
         self._longest_prefill = max(prefill, default=0)
         self._decode = _blend(self._decode, decode, factor)
-        self._latency_ms = _blend(self._latency_ms, {cost.tier: cost.latency_ms for cost in measured}, factor)
-        self._ms_per_byte = _blend(self._ms_per_byte, {cost.tier: 1 / cost.bytes_per_ms for cost in measured}, factor)
+        self._latency_ms = _blend(self._latency_ms, latency_ms, factor)
+        self._ms_per_byte = _blend(self._ms_per_byte, ms_per_byte, factor)
         # Heartbeats report the copy to the device as the cost of the GPU tier.
         self._device_latency_ms = self._latency_ms.get(Tier.GPU, DEFAULT_LATENCY_MS)
         self._device_ms_per_byte = self._ms_per_byte.get(Tier.GPU, DEFAULT_MS_PER_BYTE)
@@ -120,10 +122,10 @@ class CostModel:
         # A ratio of sums lets long prompts dominate; the time of a ten-token prefill says little about the rate.
         measured_ms = min(timings.prefill_ms, _OUTLIER_RATIO * predicted_ms)
         self._measured_ms = _CORRECTION_DECAY * self._measured_ms + measured_ms
-        # The prediction included the correction of that time. Dividing by it gives the worker's uncorrected time.
-        self._reported_ms = _CORRECTION_DECAY * self._reported_ms + predicted_ms / candidate.correction
+        # The prediction was already corrected by `candidate.correction`, so divide that factor out again.
+        self._uncorrected_ms = _CORRECTION_DECAY * self._uncorrected_ms + predicted_ms / candidate.correction
         low, high = CORRECTION_BOUNDS
-        self.prefill_correction = min(high, max(low, self._measured_ms / self._reported_ms))
+        self.prefill_correction = min(high, max(low, self._measured_ms / self._uncorrected_ms))
 
 
 def snap_to_median(rates: Sequence[float]) -> list[float]:
@@ -156,11 +158,12 @@ class OverheadEstimator:
     def __init__(self) -> None:
         self._errors: dict[_ModelTier, deque[float]] = {}  # Recent measured minus predicted times, in ms.
         self._medians: dict[tuple[str, Tier], float] = {}
-        # The model's samples since the last one of each tier. The least recently sampled key comes first.
+        # A key's age is the number of samples that its model has had in other tiers since the key's own last sample.
+        # The least recently sampled key comes first.
         self._ages: dict[_ModelTier, int] = {}
 
     def overhead_ms(self, fingerprint: str, tier: Tier) -> float:
-        """Return the time to add to a prediction. It can be negative, but no tier is cheaper than a GPU hit."""
+        """Return the time to add to a prediction. It can be negative, but is never below that of `Tier.GPU`."""
         gpu_hit_ms = self._medians.get((fingerprint, Tier.GPU), 0.0)
         return max(gpu_hit_ms, self._medians.get((fingerprint, tier), gpu_hit_ms))
 
@@ -178,11 +181,13 @@ class OverheadEstimator:
         if timings.first_token_ms <= 0 or prefill_ms > limit_ms:
             return
 
-        # Add up the errors of the phases: the first token, the prefill, any restore, and the queue.
+        # Add up the measured minus the predicted time of each phase: first token, prefill, any restore, and queue.
         tier = candidate.tier
-        error_ms = timings.first_token_ms - first_step_ms + timings.prefill_ms - prefill_ms
+        first_token_error_ms = timings.first_token_ms - first_step_ms
+        error_ms = first_token_error_ms + timings.prefill_ms - prefill_ms
         if tier in RESTORE_TIERS and timings.restore_ms > 0:
-            # The measurement covers both predicted parts: the read into host memory and the copy to the device.
+            # The measured `restore_ms` covers two predictions: the read into host memory (`candidate.load_ms`) and the
+            # copy to the device (`candidate.restore_ms`).
             error_ms += timings.restore_ms - candidate.load_ms - candidate.restore_ms
         elif tier in RESTORE_TIERS:
             tier = Tier.GPU  # The prefix turned out to be in device pages already.
@@ -216,16 +221,16 @@ def _blend(average: Mapping[_Key, float], report: dict[_Key, float], factor: flo
     return {key: average[key] + factor * (value - average[key]) for key, value in report.items()}
 
 
-def _bucket_value(buckets: Mapping[int, float], size: int, default: float) -> float:
+def _value_for_size(table: Mapping[int, float], size: int, default: float) -> float:
     """Look `size` up in a table that maps ascending upper limits to values.
 
     A size beyond the last limit gets the last value, and an empty table gives `default`.
 
-    >>> [_bucket_value({8: 20.0, 32: 35.0}, size, default=50.0) for size in (8, 9, 100)]
+    >>> [_value_for_size({8: 20.0, 32: 35.0}, size, default=50.0) for size in (8, 9, 100)]
     [20.0, 35.0, 35.0]
     """
     value = default
-    for limit, value in buckets.items():
+    for limit, value in table.items():
         if size <= limit:
             return value
     return value

@@ -1,20 +1,22 @@
-"""The router's registry of live worker processes. `workers.monitor` feeds it events and applies its effects.
+"""Track which worker processes are alive. `workers.monitor` feeds events to `WorkerRegistry` and applies its effects.
 
 A worker process is identified by its worker id and epoch. The router may have several tunnels to one process, and
-elects one of them to carry the heartbeats. The registry does no I/O. It applies these rules:
+elects one of them to carry the heartbeats. An epoch of 0 means that it is not known yet: a tunnel may open before any
+heartbeat has named the process at its other end. `WorkerRegistry` does no I/O. It applies these rules:
 
 - A heartbeat is accepted only if it arrives on a tunnel to that worker, belongs to the worker's newest epoch, and has a
   higher sequence number than the previous heartbeat.
 - Heartbeats report only the changes to a worker's caches. An election tells the worker the last sequence number that
   arrived, so replacing a tunnel loses no change.
-- If changes were missed, the registry asks for a full report. Its first part is a snapshot of the device's prefixes,
-  in one heartbeat with the flag `snapshot`. Changes to the device are ignored until then. Its second part is a listing
-  of RAM and SSD, over several heartbeats, of which the first has the flag `held_reset`.
+- If changes were missed, the router asks for a full report, which has two parts:
+  1. The snapshot has all prefixes on the device, in one heartbeat with the flag `snapshot`. Until it arrives, changes
+     to the device are ignored.
+  2. The listing has the contents of RAM and SSD, over several heartbeats. The first has the flag `held_reset`.
 - Closing a tunnel to an old epoch ends the assignments on that tunnel and does not affect the current process.
 - A process that sends nothing for `unresponsive_ms` is unresponsive. Its requests go on, and its next frame makes it
   responsive again.
-- A process becomes unavailable when it sends nothing for `expiry_ms`, reports a crash, or loses its last tunnel, or
-  when a newer epoch appears.
+- A process is lost when it sends nothing for `expiry_ms` (it expires), reports a crash, or loses its last tunnel, or
+  when a newer epoch appears. That yields `WorkerRemoved` for routing, and `WorkerUnavailable` for its requests.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from segue_router.routing.config import DISCOVERY_CONFIG, DiscoveryConfig
 
 
 class Loss(Enum):
-    """Why a worker process became unavailable."""
+    """Why a worker process was lost."""
 
     ENGINE = "engine"  # It reported that its engine had died or hung.
     PROCESS = "process"  # Its last tunnel broke, or a newer epoch replaced it.
@@ -45,7 +47,7 @@ class WorkerUnavailable:
     epoch: int
     loss: Loss
     draining: bool = False  # It had announced its shutdown, so even an abrupt end is not blamed on its requests.
-    named_prompts: tuple[int, ...] = ()  # From its `CrashReport`.
+    named_prompts: tuple[int, ...] = ()  # The hashes of the prompts that its crash report names.
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +66,7 @@ class Elect:
 
 
 @dataclass(frozen=True, slots=True)
-class AskSnapshot:
+class AskFullReport:
     """Ask the worker for a full report of its caches, with a `SnapshotRequest` message on this tunnel."""
 
     tunnel: int
@@ -76,7 +78,7 @@ class HeartbeatAccepted:
 
     Attributes:
         reset: Discard the worker's known device prefixes first.
-        apply_resident: Apply the heartbeat's prefix changes. False while a snapshot is outstanding.
+        apply_resident: Apply the heartbeat's changes to the device's prefixes. False while a snapshot is outstanding.
     """
 
     heartbeat: Heartbeat
@@ -99,11 +101,11 @@ class RoutesEnded:
     tunnel: int
 
 
-DiscoveryEffect = Elect | AskSnapshot | HeartbeatAccepted | WorkerRemoved | RoutesEnded | WorkerUnavailable
+DiscoveryEffect = Elect | AskFullReport | HeartbeatAccepted | WorkerRemoved | RoutesEnded | WorkerUnavailable
 
 
 class Rejection(Enum):
-    """Reasons why the registry ignores a heartbeat or tunnel event."""
+    """Reasons why `WorkerRegistry` ignores a heartbeat or tunnel event."""
 
     UNKNOWN_TUNNEL = "unknown-tunnel"
     OTHER_WORKER = "other-worker"
@@ -126,27 +128,38 @@ class WorkerRecord:
     heartbeat: Heartbeat | None = None
     awaiting_snapshot: bool = True  # The router does not know all of the device's prefixes yet.
     awaiting_listing: bool = False  # A new listing of RAM and SSD was requested and has not begun.
-    silent: bool = False  # Heartbeats have timed out, although a tunnel is still open.
-    crashed: bool = False  # It has sent a crash report, and will not recover. It also counts as `silent`.
+    is_lost: bool = False  # It has expired or crashed, although a tunnel is still open.
+    crashed: bool = False  # It has sent a crash report, so no later heartbeat can revive it.
 
     def silence_ms(self, now_ms: float) -> float:
         """Return the time since the last heartbeat or other frame."""
         return now_ms - max(self.last_heartbeat_ms, self.last_frame_ms)
 
-    def unavailable(self, loss: Loss) -> WorkerUnavailable:
+    def accept(self, heartbeat: Heartbeat, now_ms: float) -> None:
+        """Store a valid heartbeat, and stop awaiting the parts of a full report that it brings."""
+        if heartbeat.snapshot:
+            self.awaiting_snapshot = False
+        if heartbeat.held_reset:
+            self.awaiting_listing = False
+        self.sequence = heartbeat.sequence
+        self.last_heartbeat_ms = now_ms
+        self.is_lost = False
+        self.heartbeat = heartbeat
+
+    def loss_effect(self, loss: Loss) -> WorkerUnavailable:
         """Return the effect that reports this process as lost."""
         was_draining = self.heartbeat is not None and self.heartbeat.draining
         return WorkerUnavailable(self.worker, self.epoch, loss, draining=was_draining)
 
 
-class _Peer(NamedTuple):
+class _FarEnd(NamedTuple):
     """The worker process at the other end of a tunnel. `epoch` is 0 until it is known."""
 
     worker: str
     epoch: int
 
 
-_NO_PEER = _Peer(worker="", epoch=0)
+_UNKNOWN_FAR_END = _FarEnd(worker="", epoch=0)
 
 
 class WorkerRegistry:
@@ -160,7 +173,7 @@ class WorkerRegistry:
         self.config = config
         self.rejected: Counter[Rejection] = Counter()
         self._workers: dict[str, WorkerRecord] = {}
-        self._tunnels: dict[int, _Peer] = {}  # By tunnel id.
+        self._tunnels: dict[int, _FarEnd] = {}  # By tunnel id.
         self._newest_epochs: dict[str, int] = {}  # Outlives a worker's record, so that old epochs stay rejected.
         self._last_term = 0
 
@@ -180,7 +193,7 @@ class WorkerRegistry:
         return {
             name
             for name, record in self._workers.items()
-            if not record.silent and record.silence_ms(now_ms) >= limit_ms
+            if not record.is_lost and record.silence_ms(now_ms) >= limit_ms
         }
 
     # --- Events ---
@@ -193,7 +206,7 @@ class WorkerRegistry:
         record = self._workers.get(worker)
         if 0 < epoch < self._newest_epochs.get(worker, 0):
             # The endpoint map was out of date. Remember the tunnel, but do not attach it to the current process.
-            self._tunnels[tunnel] = _Peer(worker, epoch)
+            self._tunnels[tunnel] = _FarEnd(worker, epoch)
             self.rejected[Rejection.OLD_EPOCH] += 1
             return []
 
@@ -201,36 +214,38 @@ class WorkerRegistry:
         if epoch == 0 and record is not None:
             epoch = record.epoch
         if record is None or epoch > record.epoch:
-            record = self._replace_process(worker, epoch, now_ms, effects)
-        self._tunnels[tunnel] = _Peer(worker, epoch)
+            effects += self._replace_process(worker, epoch, now_ms)
+            record = self._workers[worker]
+        self._tunnels[tunnel] = _FarEnd(worker, epoch)
         record.tunnels.append(tunnel)
         if record.elected is None:
-            self._elect(record, effects)
+            effects.append(self._elect(record))
         return effects
 
     def rebind_tunnel(self, tunnel: int, epoch: int) -> list[DiscoveryEffect]:
-        """Attach a tunnel opened under an outdated epoch to the current process, whose epoch is `epoch`."""
-        worker, old_epoch = self._tunnels.get(tunnel, _NO_PEER)
+        """Attach a tunnel opened under an outdated epoch to the current process, whose epoch is `epoch`.
+
+        Only the elected tunnel carries heartbeats, so the others do not reveal that the worker has restarted. The
+        caller rebinds those that go to an address of the current process.
+        """
+        worker, old_epoch = self._tunnels.get(tunnel, _UNKNOWN_FAR_END)
         record = self._workers.get(worker)
         if record is None or record.epoch != epoch:
             return []  # That process is no longer the current one.
         if old_epoch >= epoch or tunnel in record.tunnels:
             return []  # The tunnel's epoch is not outdated.
 
-        self._tunnels[tunnel] = _Peer(worker, epoch)
+        self._tunnels[tunnel] = _FarEnd(worker, epoch)
         record.tunnels.append(tunnel)
-        effects: list[DiscoveryEffect] = []
-        if record.elected is None:
-            self._elect(record, effects)
-        return effects
+        return [self._elect(record)] if record.elected is None else []
 
     def tunnel_closed(self, tunnel: int, now_ms: float, orderly: bool = False) -> list[DiscoveryEffect]:
         """Remove a tunnel. `orderly` distinguishes a graceful close from a broken connection."""
-        process = self._tunnels.pop(tunnel, None)
-        if process is None:
+        far_end = self._tunnels.pop(tunnel, None)
+        if far_end is None:
             self.rejected[Rejection.UNKNOWN_TUNNEL] += 1
             return []
-        worker, epoch = process
+        worker, epoch = far_end
         record = self._workers.get(worker)
         if record is None or record.epoch != epoch or tunnel not in record.tunnels:
             self.rejected[Rejection.OLD_EPOCH] += 1
@@ -240,10 +255,10 @@ class WorkerRegistry:
         if not record.tunnels:
             del self._workers[worker]
             loss = Loss.RETIRED if orderly else Loss.PROCESS
-            return [WorkerRemoved(worker, epoch), record.unavailable(loss)]
+            return [WorkerRemoved(worker, epoch), record.loss_effect(loss)]
         effects: list[DiscoveryEffect] = [RoutesEnded(tunnel)]
         if record.elected == tunnel:
-            self._elect(record, effects)
+            effects.append(self._elect(record))
         return effects
 
     def heartbeat_received(self, tunnel: int, heartbeat: Heartbeat, now_ms: float) -> list[DiscoveryEffect]:
@@ -253,51 +268,37 @@ class WorkerRegistry:
             self.rejected[rejection] += 1
             return []
 
-        # Attach the tunnel to the process that sent the heartbeat.
-        effects: list[DiscoveryEffect] = []
-        record = self._workers.get(heartbeat.worker)
-        if record is None or heartbeat.epoch > record.epoch:
-            # The worker restarted after the endpoint map was read.
-            if record is not None and tunnel in record.tunnels:
-                record.tunnels.remove(tunnel)
-            record = self._replace_process(heartbeat.worker, heartbeat.epoch, now_ms, effects)
-        if tunnel not in record.tunnels:
-            self._tunnels[tunnel] = _Peer(heartbeat.worker, heartbeat.epoch)
-            record.tunnels.append(tunnel)
+        effects = self._attach_to_sender(tunnel, heartbeat, now_ms)
+        record = self._workers[heartbeat.worker]
         if record.elected is None:
-            record.elected = tunnel  # The worker uses it because of an election under an outdated epoch.
+            # The record is new. The worker sends here because the tunnel was elected under an older epoch.
+            record.elected = tunnel
 
-        # A heartbeat covers its own changes and those of `repeats` earlier ones. A full report is needed after a gap,
-        # and after an expiry, at which the router discarded what it knew about the worker's caches.
-        # For example, heartbeat 12 with 2 repeats covers 10 to 12, so it leaves no gap after heartbeat 9.
-        has_gap = heartbeat.sequence - heartbeat.repeats != record.sequence + 1
-        if has_gap or record.silent:
+        # A heartbeat also has the changes of the `repeats` heartbeats before it, which were lost with a tunnel. For
+        # example, heartbeat 12 with 2 repeats covers 10 to 12, so it leaves no gap after heartbeat 9.
+        first_covered = heartbeat.sequence - heartbeat.repeats
+        has_gap = first_covered != record.sequence + 1
+        # A full report is also needed after an expiry, at which the router discarded what it knew about the caches.
+        if has_gap or record.is_lost:
             record.awaiting_snapshot = True
             record.awaiting_listing = True
             is_full_report = heartbeat.snapshot and heartbeat.held_reset
             # One request is enough: a lost answer shows as another gap, and an election replaces a lost request.
             if not is_full_report:
-                effects.append(AskSnapshot(record.elected))
-        if heartbeat.snapshot:
-            record.awaiting_snapshot = False
-        if heartbeat.held_reset:
-            record.awaiting_listing = False
+                effects.append(AskFullReport(record.elected))
 
-        record.sequence = heartbeat.sequence
-        record.last_heartbeat_ms = now_ms
-        record.silent = False
-        record.heartbeat = heartbeat
+        record.accept(heartbeat, now_ms)
         reset = heartbeat.snapshot or has_gap
         effects.append(HeartbeatAccepted(heartbeat, reset, apply_resident=not record.awaiting_snapshot))
         return effects
 
     def crash_reported(self, tunnel: int, report: CrashReport) -> list[DiscoveryEffect]:
-        """Remove the process at the other end of `tunnel`. Only the first of its identical reports counts."""
-        record = self._workers.get(self._tunnels.get(tunnel, _NO_PEER).worker)
+        """Remove the process at the other end of `tunnel`. It may report on several tunnels, but is removed once."""
+        record = self._workers.get(self._tunnels.get(tunnel, _UNKNOWN_FAR_END).worker)
         if record is None or record.epoch != report.epoch or record.crashed:
             return []
         record.crashed = True
-        record.silent = True
+        record.is_lost = True
         record.heartbeat = None
         unavailable = WorkerUnavailable(record.worker, record.epoch, Loss.ENGINE, named_prompts=report.prompts)
         return [WorkerRemoved(record.worker, record.epoch), unavailable]
@@ -307,7 +308,7 @@ class WorkerRegistry:
 
         This does not revive an expired process, because only a heartbeat makes it routable.
         """
-        record = self._workers.get(self._tunnels.get(tunnel, _NO_PEER).worker)
+        record = self._workers.get(self._tunnels.get(tunnel, _UNKNOWN_FAR_END).worker)
         if record is not None and tunnel in record.tunnels:
             record.last_frame_ms = now_ms
 
@@ -316,10 +317,10 @@ class WorkerRegistry:
         effects: list[DiscoveryEffect] = []
         for name in sorted(self._workers):
             record = self._workers[name]
-            if not record.silent and record.silence_ms(now_ms) >= self.config.expiry_ms:
+            if not record.is_lost and record.silence_ms(now_ms) >= self.config.expiry_ms:
                 # Keep the tunnels, so that the worker can recover by sending heartbeats again.
-                effects += [WorkerRemoved(name, record.epoch), record.unavailable(Loss.SILENCE)]
-                record.silent = True
+                effects += [WorkerRemoved(name, record.epoch), record.loss_effect(Loss.SILENCE)]
+                record.is_lost = True
                 record.awaiting_snapshot = True
                 record.heartbeat = None
         return effects
@@ -328,44 +329,60 @@ class WorkerRegistry:
 
     def _rejection(self, tunnel: int, heartbeat: Heartbeat) -> Rejection | None:
         """Return the reason to ignore a heartbeat, or None if it is valid."""
-        peer = self._tunnels.get(tunnel)
-        if peer is None:
+        far_end = self._tunnels.get(tunnel)
+        if far_end is None:
             return Rejection.UNKNOWN_TUNNEL
-        if heartbeat.worker != peer.worker:
+        if heartbeat.worker != far_end.worker:
             return Rejection.OTHER_WORKER
-        if heartbeat.epoch < max(self._newest_epochs.get(peer.worker, 0), peer.epoch):
+        if heartbeat.epoch < max(self._newest_epochs.get(far_end.worker, 0), far_end.epoch):
             return Rejection.OLD_EPOCH
 
-        record = self._workers.get(peer.worker)
+        record = self._workers.get(far_end.worker)
         if record is None or heartbeat.epoch != record.epoch:
             return None  # This is the first heartbeat of a new process.
         if record.crashed:  # The crash report has overtaken this heartbeat on another tunnel.
             return Rejection.OLD_EPOCH
         return Rejection.OLD_SEQUENCE if heartbeat.sequence <= record.sequence else None
 
-    def _replace_process(self, worker: str, epoch: int, now_ms: float, effects: list[DiscoveryEffect]) -> WorkerRecord:
-        """Create the record of a new process and append the loss of the worker's previous process to `effects`."""
+    def _attach_to_sender(self, tunnel: int, heartbeat: Heartbeat, now_ms: float) -> list[DiscoveryEffect]:
+        """Attach a tunnel to the process that sent a heartbeat on it. Return the loss of any process this replaces."""
+        effects: list[DiscoveryEffect] = []
+        record = self._workers.get(heartbeat.worker)
+        if record is None or heartbeat.epoch > record.epoch:
+            # The worker restarted after the endpoint map was read.
+            if record is not None and tunnel in record.tunnels:
+                record.tunnels.remove(tunnel)
+            effects = self._replace_process(heartbeat.worker, heartbeat.epoch, now_ms)
+            record = self._workers[heartbeat.worker]
+        if tunnel not in record.tunnels:
+            self._tunnels[tunnel] = _FarEnd(heartbeat.worker, heartbeat.epoch)
+            record.tunnels.append(tunnel)
+        return effects
+
+    def _replace_process(self, worker: str, epoch: int, now_ms: float) -> list[DiscoveryEffect]:
+        """Give a worker the record of a new process, and return the effects that report the loss of its old one."""
         old = self._workers.get(worker)
         # Inserting the worker again moves it to the end, so the first key is the least recently started worker.
         self._newest_epochs[worker] = max(epoch, self._newest_epochs.pop(worker, 0))
         if len(self._newest_epochs) > self.config.workers_remembered:
             del self._newest_epochs[next(iter(self._newest_epochs))]
 
+        effects: list[DiscoveryEffect] = []
         if old is not None and old.epoch > 0:
-            effects += [WorkerRemoved(worker, old.epoch), old.unavailable(Loss.PROCESS)]
+            effects += [WorkerRemoved(worker, old.epoch), old.loss_effect(Loss.PROCESS)]
         record = WorkerRecord(worker, epoch, tunnels=[], last_heartbeat_ms=now_ms)
         if old is not None and old.epoch == 0:
             # These tunnels were opened before the epoch was known, and they lead to this process.
             record.tunnels = old.tunnels
             record.elected = old.elected
             for tunnel in old.tunnels:
-                self._tunnels[tunnel] = _Peer(worker, epoch)
+                self._tunnels[tunnel] = _FarEnd(worker, epoch)
         self._workers[worker] = record
-        return record
+        return effects
 
-    def _elect(self, record: WorkerRecord, effects: list[DiscoveryEffect]) -> None:
-        """Move the heartbeats to the oldest tunnel, and append the election to `effects`."""
+    def _elect(self, record: WorkerRecord) -> Elect:
+        """Move the heartbeats to the oldest tunnel, and return the effect that tells the worker."""
         self._last_term += 1
         record.elected = record.tunnels[0]
         is_complete = not (record.awaiting_snapshot or record.awaiting_listing)
-        effects.append(Elect(record.elected, self._last_term, sequence=record.sequence if is_complete else 0))
+        return Elect(record.elected, self._last_term, sequence=record.sequence if is_complete else 0)

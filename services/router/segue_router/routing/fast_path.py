@@ -20,7 +20,7 @@ from dataclasses import replace
 
 from segue.protocol.messages import GenerationRequest, Tier
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import Prefix, Variant, page_prefixes
+from segue_router.routing.match import HashedPrompt, Prefix, page_prefixes
 from segue_router.routing.pick import rank
 from segue_router.routing.plan import Plan
 from segue_router.routing.planner import plan_request
@@ -32,18 +32,18 @@ _MAX_NEW_SHARE = 0.25
 
 
 def device_prefix(
-    request: GenerationRequest, variant: Variant, fleet: Fleet, now_ms: float, avoid: Collection[str] = ()
+    request: GenerationRequest, prompt: HashedPrompt, fleet: Fleet, now_ms: float, avoid: Collection[str] = ()
 ) -> int:
     """Return the length of the longest prefix in a usable worker's device pages, or 0 if a full plan is needed.
 
     A full plan is needed if that prefix is less than half of the prompt, or if its workers are so busy that another
     worker could restore it sooner.
     """
-    chain = variant.chain
+    chain = prompt.chain
     views = fleet.views()
     index = fleet.prefix_index
-    # A stale worker has declined this request because it had evicted a prefix that the index still listed.
-    excluded = {*avoid, *fleet.stale_workers(request.request_id)}
+    # Also leave out the workers that have declined this request because the index listed a prefix that was gone.
+    excluded = {*avoid, *fleet.workers_with_evicted_prefix(request.request_id)}
 
     def holders(prefix_hash: str) -> list[str]:
         workers = index.in_gpu(prefix_hash)
@@ -64,26 +64,26 @@ def device_prefix(
         return 0
 
     queue_ms = min(views[worker].queue_ms(now_ms) for worker in holders(longest.hash))
-    if queue_ms <= _IDLE_QUEUE_MS or queue_ms <= _restore_elsewhere_ms(variant, whole_chunks, fleet, now_ms):
+    if queue_ms <= _IDLE_QUEUE_MS or queue_ms <= _restore_elsewhere_ms(prompt, whole_chunks, fleet, now_ms):
         return longest.tokens
     return 0
 
 
-def rest_is_new(request: GenerationRequest, variant: Variant, fleet: Fleet, device_tokens: int) -> bool:
+def rest_is_new(request: GenerationRequest, prompt: HashedPrompt, fleet: Fleet, device_tokens: int) -> bool:
     """Return whether the tokens after a device prefix are few, and no earlier prompt is known to have had them."""
     rest = request.max_cached_tokens - device_tokens
-    chunk_tokens = variant.chain.chunking.chunk_tokens
+    chunk_tokens = prompt.chain.chunking.chunk_tokens
     if rest < chunk_tokens:
         return True  # At most a tail could be stored.
     if rest > min(_MAX_NEW_TOKENS, _MAX_NEW_SHARE * request.max_cached_tokens):
         return False
-    later_chunks = variant.chain.chunks[device_tokens // chunk_tokens :]
+    later_chunks = prompt.chain.chunks[device_tokens // chunk_tokens :]
     return not any(fleet.prefix_index.was_offered(chunk.hash) for chunk in later_chunks)
 
 
 def plan_on_device(
     request: GenerationRequest,
-    variants: Sequence[Variant],
+    prompts: Sequence[HashedPrompt],
     device_tokens: Sequence[int],
     fleet: Fleet,
     now_ms: float,
@@ -94,17 +94,17 @@ def plan_on_device(
     `device_tokens` is the result of `device_prefix` for each variant. The other arguments are those of `plan_request`.
     """
     # Search RAM and SSD only after the device's last whole chunk, which saves a lookup for each earlier chunk.
-    narrowed: list[Variant] = []
+    narrowed: list[HashedPrompt] = []
     min_tokens: dict[str, int] = {}  # By fingerprint, the shortest hit that stays in the plan.
-    for variant, tokens in zip(variants, device_tokens, strict=True):
-        start = tokens - tokens % variant.chain.chunking.chunk_tokens
+    for prompt, tokens in zip(prompts, device_tokens, strict=True):
+        start = tokens - tokens % prompt.chain.chunking.chunk_tokens
         if tokens:
-            min_tokens[variant.model.fingerprint] = start
+            min_tokens[prompt.model.fingerprint] = start
         # Once enough recent requests share a new prefix (a burst), later ones are spread over other workers. Such a
         # worker may have to restore the whole prefix, so the request needs a full search.
-        burst = fleet.active_burst(variant.chain.chunks, now_ms)
+        burst = fleet.bursts.find(prompt.chain.chunks, now_ms)
         may_spread = burst is not None and len(burst.workers) > fleet.config.burst_min_requests
-        narrowed.append(variant if may_spread else replace(variant, stored_from=start))
+        narrowed.append(prompt if may_spread else replace(prompt, stored_from=start))
     plan = plan_request(request, narrowed, fleet, now_ms, avoid)
 
     # Keep the candidates that have, on their device, all whole chunks of the longest prefix.
@@ -122,10 +122,10 @@ def plan_on_device(
     return replace(plan, ranked=tuple(hits[hit] for hit in ranked), is_fast_path=True)
 
 
-def _restore_elsewhere_ms(variant: Variant, prefix: Prefix, fleet: Fleet, now_ms: float) -> float:
+def _restore_elsewhere_ms(prompt: HashedPrompt, prefix: Prefix, fleet: Fleet, now_ms: float) -> float:
     """Estimate how soon a worker without the prefix on its device could have restored it, if S3 had all of it."""
     size = 0
-    for group in variant.model.groups:
+    for group in prompt.model.groups:
         tokens = min(prefix.tokens, group.window) if group.window else prefix.tokens
         size += group.stored_bytes(tokens)
 
@@ -136,7 +136,7 @@ def _restore_elsewhere_ms(variant: Variant, prefix: Prefix, fleet: Fleet, now_ms
 
     soonest_ms = float("inf")
     for worker, view in fleet.views().items():
-        if worker in on_device or variant.model.fingerprint not in view.heartbeat.models:
+        if worker in on_device or prompt.model.fingerprint not in view.heartbeat.models:
             continue
         # Be optimistic: a holder reads from its cheapest tier, and any other worker from its cheapest remote tier.
         tier = next((tier for tier in view.costs.source_tiers if worker in holders or tier in remote_tiers), None)

@@ -37,18 +37,20 @@ class FilterContext:
         request: The request.
         match: The cached copies of its prompt.
         prompt_tokens: The length of its input.
-        reservation_tokens: The KV cache that a worker reserves at first, for the input and the first output tokens.
+        admission_tokens: The KV cache that a worker sets aside when it admits the request, for the input and the first
+            output tokens.
         failed: The workers that have failed this request.
-        suspended: The suspended workers, except any that may get this request as a test of their recovery.
+        suspended: The workers that get no requests for a while because they have failed too many. A worker is left out
+            if it may get this request as a test of its recovery.
         draining_holders: The draining workers that may still take the request. See `find_draining_holders`.
         capacity_exempt: The workers that get an offer even if they are full, because they can preempt other answers
-            or make a starvation reservation.
+            or keep capacity free for a starved request.
     """
 
     request: GenerationRequest
     match: PrefixMatch
     prompt_tokens: int
-    reservation_tokens: int
+    admission_tokens: int
     failed: Collection[str]
     suspended: Collection[str]
     draining_holders: Collection[str]
@@ -114,8 +116,9 @@ def respects_starvation_reservations(view: WorkerView, context: FilterContext) -
     """Accept a worker unless the request would take capacity that the worker has reserved for a starved request."""
     if not view.load.starvation_reservations or view.worker in context.capacity_exempt:
         return True
+    # `holds_back` is the worker's own rule for whether a reservation makes it decline a request of this size.
     reservations = view.load.starvation_reservations
-    return not any(reservation.holds_back(context.request, context.reservation_tokens) for reservation in reservations)
+    return not any(reservation.holds_back(context.request, context.admission_tokens) for reservation in reservations)
 
 
 def has_queue_capacity(view: WorkerView, context: FilterContext) -> bool:
@@ -124,9 +127,10 @@ def has_queue_capacity(view: WorkerView, context: FilterContext) -> bool:
 
 
 def has_kv_capacity(view: WorkerView, context: FilterContext) -> bool:
-    """Accept a worker that has enough pages now for the request's first reservation."""
+    """Accept a worker that has enough pages now to admit the request."""
+    # Most workers pass this cheap check, which assumes that nothing is cached.
     available_pages = view.free_pages + view.load.pages.evictable
-    if context.reservation_tokens <= available_pages * view.heartbeat.page_tokens - view.load.headroom_tokens:
+    if context.admission_tokens <= available_pages * view.heartbeat.page_tokens - view.load.headroom_tokens:
         return True
 
     # The request may still fit, because a prefix that is on the device needs no new pages.
@@ -173,7 +177,7 @@ def filter_context(
         request=match.request,
         match=match,
         prompt_tokens=match.prompt_tokens,
-        reservation_tokens=match.prompt_tokens + match.reserved_output_tokens,
+        admission_tokens=match.prompt_tokens + match.reserved_output_tokens,
         failed=fleet.suspensions.failed_workers(match.request),
         suspended=fleet.suspensions.excluded_workers(match.request, now_ms),
         draining_holders=draining_holders,
@@ -240,10 +244,11 @@ def find_draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[s
 
 
 def can_allocate(view: WorkerView, context: FilterContext, resident_tokens: int) -> bool:
-    """Return whether free and evictable pages cover the first reservation, if it reuses `resident_tokens` in pages."""
+    """Return whether free and evictable pages suffice to admit the request, if it reuses `resident_tokens`."""
     pages = view.load.pages
     page_tokens = view.heartbeat.page_tokens or 1
-    if not pages.total or view.worker in context.capacity_exempt:
+    is_capacity_unknown = not pages.total
+    if is_capacity_unknown or view.worker in context.capacity_exempt:
         return True
 
     # The pages of the reused prefix cannot also be evicted.

@@ -8,8 +8,8 @@ Like the Kubernetes scheduler, the router therefore assumes that an offer will b
 prefill time, pages and prefixes to its worker at once. This `AssumedLoad` is dropped when the assignment ends, or when
 a heartbeat arrives that must include it.
 
-The fleet also remembers recent offers for other parts of routing: the bursts of requests that share a new prefix, the
-restores that are using the network, and the full workers that were recently asked to preempt.
+For example, an idle worker with 100 free pages gets an offer that needs 300 ms of prefill and 20 pages. The next plan
+sees a queue of 300 ms and 80 free pages. The acceptance reports the pages, and a later heartbeat reports the rest.
 
 A `Process` is the pair of a worker id and an epoch. A tenant tag is a hash that stands for a tenant in worker reports.
 """
@@ -22,7 +22,6 @@ from typing import NamedTuple
 
 from cachetools import LRUCache
 
-from segue.continuation import chain as chains
 from segue.protocol.messages import (
     AssignmentId,
     Candidate,
@@ -34,13 +33,13 @@ from segue.protocol.messages import (
     Process,
     Tier,
 )
+from segue_router.routing.active_bursts import ActiveBursts
 from segue_router.routing.calibration import CostModel, OverheadEstimator
 from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
 from segue_router.routing.discovery import HeartbeatAccepted, WorkerRemoved
 from segue_router.routing.feedback import (
     AttemptJudged,
     AttemptMeasured,
-    Burst,
     Feedback,
     LoadAssumed,
     LoadReleased,
@@ -51,10 +50,9 @@ from segue_router.routing.prefix_index import PrefixIndex
 from segue_router.routing.suspension import Suspensions
 from segue_router.routing.tier_index import TierIndex
 
-_MAX_REQUESTS_WITH_STALE_WORKERS = 4_096
-_MAX_BURSTS = 4_096
+_MAX_REQUESTS_WITH_EVICTED_PREFIX = 4_096
 _MAX_REMEMBERED_PROCESSES = 4_096
-# A full worker that has declined to preempt for a tenant is not asked again sooner, because offers are large.
+# Offers are large, so a full worker that has not agreed to preempt for a tenant is asked again only after this long.
 _PREEMPTION_BACKOFF_MS = 1_000.0
 _OVERLOAD_QUEUE_MS = 5_000.0  # Timings taken behind a longer queue describe the overload and are not learned from.
 
@@ -79,12 +77,12 @@ class AssumedLoad:
 
 
 @dataclass(frozen=True, slots=True)
-class RemoteLoad:
-    """A restore from peers or the object store that should end at `until_ms`. `peer` is its only peer, or empty."""
+class NetworkRestore:
+    """A restore that reads from peers or the object store, and so takes bandwidth from other such restores."""
 
-    worker: str
-    peer: str
-    until_ms: float
+    worker: str  # The worker that restores.
+    peer: str  # The worker that it reads from, or "" unless exactly one worker has the prefix.
+    until_ms: float  # When the read is predicted to end.
 
 
 class PreemptingOffer(NamedTuple):
@@ -98,6 +96,8 @@ class PreemptingOffer(NamedTuple):
 class WorkerView:
     """The state of one live worker process.
 
+    The last four attributes are derived from the others. Call `refresh` after a change to the load or the assignments.
+
     Attributes:
         worker: The worker's id.
         heartbeat: Its latest heartbeat.
@@ -106,11 +106,13 @@ class WorkerView:
         load: Queue and page counts from its latest heartbeat or offer reply. `load.active` counts all its assignments.
         load_received_ms: When `load` arrived.
         withheld: This router's tunnels to it take no new requests, for example because an operator has drained it.
-        expired: It has been missing from the endpoint map for longer than the tunnel pool's grace period.
+        unlisted: It has been missing from the endpoint map for longer than the tunnel pool's grace period.
         unresponsive: It has missed a heartbeat, and may be lost.
         assumed_loads: This router's recent assignments, in the order of their offers.
-        assignments: All of this router's running assignments, each with its predicted first decode step in ms.
-        preempting_offers: By tenant tag, the last offer that was sent although the worker was full, until it accepts.
+        assignments: All of this router's running assignments. Each maps to the worker's `first_step_ms` at the time of
+            its offer, with which calibration later compares the measured time.
+        preempting_offers: By tenant tag, the last offer that asked the worker to preempt. It is removed when the worker
+            accepts it, or at the first heartbeat after its backoff.
         other_assignments: The number of assignments from other routers.
         idle_at_ms: When all reported and assumed prefill work should be done.
         free_pages: Reported free pages less assumed ones.
@@ -125,7 +127,7 @@ class WorkerView:
     load: Load = field(default_factory=Load)
     load_received_ms: float = 0.0
     withheld: bool = False
-    expired: bool = False
+    unlisted: bool = False
     unresponsive: bool = False
     assumed_loads: dict[AssignmentId, AssumedLoad] = field(default_factory=dict)
     assignments: dict[AssignmentId, float] = field(default_factory=dict)
@@ -174,7 +176,7 @@ class LeavingWorkers:
 
     draining: tuple[Process, ...] = ()
     unresponsive: tuple[Process, ...] = ()
-    staying_workers: int = 0  # The workers that take requests.
+    staying_workers: int = 0  # The number of workers that take requests.
 
     @property
     def processes(self) -> tuple[Process, ...]:
@@ -197,6 +199,7 @@ class Fleet:
         prefix_index: The prefixes on the workers' devices.
         tier_index: The chunks in their RAM and on their SSDs.
         overhead: The learned part of TTFT that the workers' reported costs do not explain.
+        bursts: The recent runs of requests that share a new prefix.
     """
 
     def __init__(
@@ -207,12 +210,13 @@ class Fleet:
         self.prefix_index = PrefixIndex()
         self.tier_index = TierIndex()
         self.overhead = OverheadEstimator()
+        self.bursts = ActiveBursts()
         self._views: dict[str, WorkerView] = {}
         self._first_seen_ms: LRUCache[Process, float] = LRUCache(_MAX_REMEMBERED_PROCESSES)
         self._assigned: dict[AssignmentId, WorkerView] = {}  # The worker of each running assignment.
-        self._remote_loads: dict[AssignmentId, RemoteLoad] = {}
-        self._stale_workers: LRUCache[str, frozenset[str]] = LRUCache(_MAX_REQUESTS_WITH_STALE_WORKERS)
-        self._bursts: dict[str, Burst] = {}  # By key, oldest first.
+        self._network_restores: dict[AssignmentId, NetworkRestore] = {}
+        # By request id, the result of `workers_with_evicted_prefix`.
+        self._evicted_on: LRUCache[str, frozenset[str]] = LRUCache(_MAX_REQUESTS_WITH_EVICTED_PREFIX)
 
     def view(self, worker: str) -> WorkerView | None:
         """Return a worker's state, or None if it is not live."""
@@ -222,18 +226,18 @@ class Fleet:
         """Return all live workers by id."""
         return self._views
 
-    def remote_loads(self, now_ms: float) -> list[RemoteLoad]:
+    def network_restores(self, now_ms: float) -> list[NetworkRestore]:
         """Return this router's restores that should still be reading from peers or the object store."""
-        return [load for load in self._remote_loads.values() if now_ms < load.until_ms]
+        return [restore for restore in self._network_restores.values() if now_ms < restore.until_ms]
 
     def takes_requests(self, view: WorkerView) -> bool:
         """Return whether a worker's capacity counts, because it is not draining, unresponsive or suspended."""
         return not (view.draining or view.unresponsive or view.worker in self.suspensions.suspended)
 
     def leaving(self) -> LeavingWorkers:
-        """Return the worker processes that are draining or unresponsive. An expired one counts as draining."""
+        """Return the worker processes that are draining or unresponsive. An unlisted one counts as draining."""
         views = self._views.values()
-        draining = [view for view in views if view.heartbeat.draining or view.expired]
+        draining = [view for view in views if view.heartbeat.draining or view.unlisted]
         return LeavingWorkers(
             draining=tuple((view.worker, view.heartbeat.epoch) for view in draining),
             unresponsive=tuple((view.worker, view.heartbeat.epoch) for view in views if view.unresponsive),
@@ -243,9 +247,10 @@ class Fleet:
     def workers_that_may_preempt(self, request: GenerationRequest, now_ms: float) -> set[str]:
         """Return the workers that may accept a request although they are full, by preempting other answers.
 
-        A worker preempts the tenant that holds the largest share of it, or the background work of the request's own
-        tenant. It preempts nothing for a prefetch. Its `load` names the former as `dominant_tenant` ("" for none), and
-        lists the tenants that have background work in `background_tenants`.
+        A worker preempts in two cases, but never for a prefetch:
+
+        - Another tenant holds the largest share of the worker (`load.dominant_tenant`, which is "" for none).
+        - The request is interactive, and its own tenant has background work there (`load.background_tenants`).
         """
         if request.prefetch:
             return set()
@@ -261,19 +266,11 @@ class Fleet:
                     workers.add(worker)
         return workers
 
-    def active_burst(self, chunks: Sequence[chains.Node], now_ms: float) -> Burst | None:
-        """Return the unexpired burst to which a prompt with these chunks belongs."""
-        for chunk in chunks:
-            burst = self._bursts.get(chunk.hash)
-            if burst is not None and now_ms < burst.expires_ms:
-                return burst
-        return None
-
     def observe(self, accepted: HeartbeatAccepted, now_ms: float) -> None:
         """Apply a heartbeat. A new epoch means a restarted process, about which nothing is known yet."""
         heartbeat = accepted.heartbeat
         worker = heartbeat.worker
-        view = self._process(worker, heartbeat.epoch)
+        view = self._view_of_process(worker, heartbeat.epoch)
         if view is None:
             view = self._add_process(heartbeat, now_ms)
             readiness_changed = True
@@ -281,8 +278,8 @@ class Fleet:
             previous = view.heartbeat
             readiness_changed = previous.draining != heartbeat.draining or previous.models != heartbeat.models
 
-        # A heartbeat lists changes to the device's prefixes. With `reset`, it is a full report or follows a gap, so the
-        # known prefixes are discarded. After a gap, `apply_resident` is False until a full report arrives.
+        # A heartbeat normally lists only the changes to the device's prefixes. If it lists all of them, or follows lost
+        # heartbeats, `reset` discards the known ones. After a loss, `apply_resident` is False until all are listed.
         if accepted.apply_resident:
             self.prefix_index.apply(heartbeat, now_ms, accepted.reset)
         elif accepted.reset:
@@ -309,7 +306,7 @@ class Fleet:
         A reply includes the prefill time of earlier accepted assignments, and the pages of this one if it is accepted.
         It lists no prefixes, so assumed prefixes stay until the next heartbeat.
         """
-        view = self._process(worker, reply.epoch)
+        view = self._view_of_process(worker, reply.epoch)
         if view is None:
             return
         for assignment, assumed in view.assumed_loads.items():
@@ -331,35 +328,37 @@ class Fleet:
         """Avoid exactly these workers, both for requests and as peers from which to restore."""
         for worker, view in self._views.items():
             view.unresponsive = worker in workers
-        self.tier_index.hidden = workers
+        self.tier_index.unresponsive_workers = workers
 
     def forget(self, removed: WorkerRemoved) -> None:
         """Remove a worker process that is gone."""
-        view = self._process(removed.worker, removed.epoch)
+        view = self._view_of_process(removed.worker, removed.epoch)
         if view:
             self._remove(view)
 
     def invalidate_prefix(self, request_id: str, candidate: Candidate) -> None:
         """Drop a candidate's prefix from the index after its worker has declined with PREFIX_GONE."""
-        if self._process(candidate.worker, candidate.epoch):
+        if self._view_of_process(candidate.worker, candidate.epoch):
             tier = Tier.INFLIGHT if candidate.tier is Tier.INFLIGHT else Tier.GPU
             self.prefix_index.drop(candidate.worker, Gone(candidate.prefix_hash, tier))
-            self._stale_workers[request_id] = self.stale_workers(request_id) | {candidate.worker}
+            earlier = self.workers_with_evicted_prefix(request_id)
+            self._evicted_on[request_id] = earlier | {candidate.worker}
 
-    def stale_workers(self, request_id: str) -> frozenset[str]:
+    def workers_with_evicted_prefix(self, request_id: str) -> frozenset[str]:
         """Return the workers that declined a request with PREFIX_GONE. Its plans ignore their device pages.
 
         Until the next heartbeat, the index still lists every shorter prefix of the evicted sequence. Offering each of
         those would use up the request's attempts, and dropping them all would forget the ones that are still cached.
         The set is cleared when one of the request's offers is accepted.
         """
-        return self._stale_workers.get(request_id, frozenset())
+        return self._evicted_on.get(request_id, frozenset())
 
     def account(self, feedback: Feedback, now_ms: float) -> None:
         """Apply the router machine's feedback about one assignment.
 
-        `LoadAssumed` reports its offer, and `LoadReleased` its end. In between, `AttemptJudged` says whether it
-        completed or failed, and `AttemptMeasured` has the times from which the worker's costs are calibrated.
+        A successful attempt produces these in order: `LoadAssumed` (its offer is sent), `OfferAccepted`,
+        `AttemptMeasured` (its times, for calibration), `AttemptJudged` (it completed or failed) and `LoadReleased` (it
+        has ended).
         """
         assignment = feedback.assignment
         if isinstance(feedback, LoadAssumed):
@@ -370,7 +369,7 @@ class Fleet:
             return
         match feedback:
             case OfferAccepted():
-                self._stale_workers.pop(assignment.request_id, None)
+                self._evicted_on.pop(assignment.request_id, None)
                 view.preempting_offers = {
                     tenant: offer for tenant, offer in view.preempting_offers.items() if offer.assignment != assignment
                 }
@@ -384,10 +383,12 @@ class Fleet:
             case AttemptMeasured():
                 if feedback.candidate.queue_ms <= _OVERLOAD_QUEUE_MS:
                     view.costs.learn(feedback.candidate, feedback.timings)
-                    self.overhead.learn(feedback.candidate, feedback.timings, view.assignments[assignment])
+                    predicted_step_ms = view.assignments[assignment]
+                    self.overhead.learn(feedback.candidate, feedback.timings, predicted_step_ms)
             case LoadReleased():
-                del self._assigned[assignment], view.assignments[assignment]
-                self._remote_loads.pop(assignment, None)
+                del self._assigned[assignment]
+                del view.assignments[assignment]
+                self._network_restores.pop(assignment, None)
                 self._drop_assumed_load(view, assignment)
                 view.refresh()
 
@@ -395,7 +396,7 @@ class Fleet:
         self, assignment: AssignmentId, candidate: Candidate, prompt: PlannedPrompt, now_ms: float
     ) -> None:
         """Record an offer as if its worker had already accepted it."""
-        view = self._process(candidate.worker, candidate.epoch)
+        view = self._view_of_process(candidate.worker, candidate.epoch)
         if view is None:
             return
 
@@ -404,19 +405,23 @@ class Fleet:
             backoff_until_ms = now_ms + _PREEMPTION_BACKOFF_MS
             view.preempting_offers[prompt.preempting_tenant] = PreemptingOffer(assignment, backoff_until_ms)
         if prompt.burst is not None:
-            self._register_burst(prompt.burst, now_ms).record(assignment.request_id, view.worker)
+            self.bursts.record_offer(prompt.burst, assignment.request_id, view.worker, now_ms)
         if candidate.tier in (Tier.PEER, Tier.OBJECT):
-            self._remote_loads = {key: load for key, load in self._remote_loads.items() if now_ms < load.until_ms}
-            self._remote_loads[assignment] = RemoteLoad(view.worker, prompt.only_peer, now_ms + candidate.load_ms)
+            self._network_restores = {
+                key: restore for key, restore in self._network_restores.items() if now_ms < restore.until_ms
+            }
+            self._network_restores[assignment] = NetworkRestore(
+                view.worker, prompt.only_peer, now_ms + candidate.load_ms
+            )
 
         # Predict when each chunk will be on the device, so that later requests with this prefix can wait for it.
         prefill_start_ms = now_ms + max(candidate.queue_ms, candidate.load_ms) + candidate.restore_ms
-        arrivals = {
+        ready_ms_by_hash = {
             chunk.hash: prefill_start_ms + max(0, chunk.end - candidate.cached_tokens) * candidate.prefill_ms_per_token
             for chunk in prompt.chunks.get(candidate.fingerprint, ())
             if view.worker not in self.prefix_index.in_gpu(chunk.hash)
         }
-        prefixes = self.prefix_index.assume(view.worker, arrivals)
+        prefixes = self.prefix_index.assume(view.worker, ready_ms_by_hash)
 
         # The first decode step is shared with the rest of the batch, so it does not lengthen the queue.
         work_ms = candidate.restore_ms + candidate.compute_tokens * candidate.prefill_ms_per_token
@@ -424,17 +429,6 @@ class Fleet:
         view.assignments[assignment] = view.first_step_ms
         self._assigned[assignment] = view
         view.refresh()
-
-    def _register_burst(self, burst: Burst, now_ms: float) -> Burst:
-        """Drop expired bursts, add this one unless its key is taken, and return the registered burst."""
-        while self._bursts:
-            oldest = next(iter(self._bursts.values()))
-            if now_ms < oldest.expires_ms and len(self._bursts) < _MAX_BURSTS:
-                break
-            del self._bursts[oldest.key]
-        if now_ms >= burst.expires_ms:
-            return burst  # It has expired since the plan was made, so it is not registered.
-        return self._bursts.setdefault(burst.key, burst)
 
     def _drop_assumed_load(self, view: WorkerView, assignment: AssignmentId) -> None:
         assumed = view.assumed_loads.pop(assignment, None)
@@ -444,7 +438,8 @@ class Fleet:
     def _is_reported_by_now(self, assumed: AssumedLoad, now_ms: float) -> bool:
         """Return whether a report that arrives now must include the assignment, because it was accepted earlier.
 
-        A report can be overtaken by the acceptance, so it must arrive at least `settle_ms` later.
+        A report that the worker sent before it accepted can arrive just after the acceptance. A report therefore counts
+        only if it arrives at least `settle_ms` after the acceptance.
         """
         return assumed.accepted_ms is not None and now_ms >= assumed.accepted_ms + self.config.settle_ms
 
@@ -454,7 +449,7 @@ class Fleet:
     def _ready_models(self) -> dict[str, Sequence[str]]:
         return {worker: view.heartbeat.models for worker, view in self._views.items() if not view.draining}
 
-    def _process(self, worker: str, epoch: int) -> WorkerView | None:
+    def _view_of_process(self, worker: str, epoch: int) -> WorkerView | None:
         """Return a worker's state unless it has been removed or restarted since that epoch."""
         view = self._views.get(worker)
         return view if view is not None and view.heartbeat.epoch == epoch else None
@@ -474,7 +469,7 @@ class Fleet:
         del self._views[view.worker]
         for assignment in view.assignments:
             self._assigned.pop(assignment, None)
-            self._remote_loads.pop(assignment, None)
+            self._network_restores.pop(assignment, None)
             self._drop_assumed_load(view, assignment)
         self.suspensions.forget(view.worker)
         self.tier_index.forget(view.worker)

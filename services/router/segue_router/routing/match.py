@@ -3,9 +3,9 @@
 A prompt is hashed into a chain of chunks. Each hash covers all tokens before it, so equal hashes mean equal prefixes.
 `match_prefix` looks the hashes up in three places:
 
-- the fleet's `prefix_index`, for device pages and running prefills;
-- the fleet's `tier_index`, for the workers' RAM and SSDs;
-- the catalog's entries, which the caller has put in the `Variant`, for S3.
+- `Fleet.prefix_index`, for the workers' device pages and running prefills;
+- `Fleet.tier_index`, for the workers' RAM and SSDs;
+- the catalog's entries, which the caller has put in the `HashedPrompt`, for S3.
 
 With chunks of 256 tokens and a prompt of 1,100:
 
@@ -19,8 +19,8 @@ the copies. `score` decides whether a restore is faster than a prefill.
 >>> from segue.protocol.messages import Heartbeat, HeldObjects, Resident, short_hash
 >>> model = Model("ab" * 32, groups=(LayerGroup("full", layers=(0,), window=0),), chunk_tokens=256)
 >>> request = GenerationRequest("r", "m", tokens=range(1_100), output_start=1_100, max_new_tokens=16)
->>> variant = make_variant(model, request)
->>> chunks = variant.chain.chunks
+>>> prompt = hash_prompt(model, request)
+>>> chunks = prompt.chain.chunks
 >>> fleet = Fleet()
 >>> def report(worker, on_device, tier, stored):
 ...     resident = tuple(Resident(chunk.hash, chunk.end, Tier.GPU, model.fingerprint) for chunk in on_device)
@@ -30,16 +30,14 @@ the copies. `score` decides whether a restore is faster than a prefill.
 ...     fleet.tier_index.apply(heartbeat)
 >>> report("a", on_device=chunks[:2], tier=Tier.SSD, stored=chunks[2])
 >>> report("b", on_device=chunks[:1], tier=Tier.RAM, stored=chunks[3])
->>> match = match_prefix(request, variant, fleet)
+>>> match = match_prefix(request, prompt, fleet)
 >>> match.gpu_tokens("a"), match.gpu_tokens("b"), match.stored_tokens
 (512, 256, 1024)
 
-`variant.chain` has the prompt's whole `chunks`, each with its `hash` and the position of its `end`. `chain.base` is the
-hash of the empty prefix. `chain.head` and `chain.full_end` are the hash and the end of the last whole chunk.
-
 On vLLM, a layer group with a sliding window or recurrent state is sparse: it is stored only at some chunk boundaries,
-and a restore can end only at those boundaries. Other matches of such a model cannot be reused. They still show how much
-of the prompt is shared with earlier requests, which tells the worker where those groups are worth storing.
+and a restore can end only there. If the example's model had such a group, stored at 768 but not at 1024, then
+`stored_tokens` would be 768. The full length of 1,024 would be kept as `shared_tokens`. The offer passes that on to the
+worker, because the end of a shared prefix is a good boundary at which to store the sparse groups.
 """
 
 from __future__ import annotations
@@ -59,21 +57,26 @@ from segue_router.routing.prefix_index import PrefixIndex
 from segue_router.routing.tier_index import TierIndex
 
 _NO_TENANT_SALT = "0" * 64
-_MAX_PAGE_SEARCHES = 4  # Matches of whole chunks that are extended page by page. Each costs up to 15 hashes.
+_MAX_PAGE_SEARCHES = 4  # Matches of whole chunks that are extended page by page, at the cost of one hash per page.
 _MAX_INFLIGHT_MATCHES = 4  # The longest in-flight prefixes that are considered per worker.
 
 
 @dataclass(frozen=True, slots=True)
-class Variant:
-    """A prompt hashed for one variant of a served model. Variants differ in fingerprint and share no KV cache.
+class HashedPrompt:
+    """A prompt's chunk hashes under one model variant, and the catalog's entries for those chunks.
+
+    The hashes cover the variant's fingerprint, so a request has one `HashedPrompt` for each variant of its model.
 
     Attributes:
         model: The variant.
-        chain: The hash chain over all input tokens but the last, which is always computed.
-        entries: The catalog's entries for the leading chunks of the chain.
+        chain: The hash chain over all input tokens but the last, which is always computed. `chain.chunks` are the whole
+            chunks, each with its `hash` and the position of its `end`. `chain.head` and `chain.full_end` are those of
+            the last whole chunk, and `chain.base` is the hash of the empty prefix.
+        entries: The catalog's entries for the leading chunks of the chain. Empty until the caller has looked them up.
         tail: The catalog's entry for a partial chunk directly after `entries`.
-        stored_from: The token position, at a chunk boundary, from which RAM and SSD are searched. The fast path sets it
-            to skip the chunks that are on a device. If it is not 0, `entries` must be empty.
+        stored_from: The token position, at a chunk boundary, from which RAM and SSD are searched. It is normally 0. A
+            caller that has found a long prefix on a device (`fast_path`) sets it to save the lookups of that prefix's
+            chunks, and must then leave `entries` empty.
     """
 
     model: Model
@@ -83,7 +86,7 @@ class Variant:
     stored_from: int = 0
 
 
-def make_variant(model: Model, request: GenerationRequest) -> Variant:
+def hash_prompt(model: Model, request: GenerationRequest) -> HashedPrompt:
     """Hash a request's prompt for one model variant.
 
     Raises:
@@ -91,7 +94,7 @@ def make_variant(model: Model, request: GenerationRequest) -> Variant:
     """
     chunking = model.chunking
     root = chains.root(model.fingerprint, request.tenant_salt or _NO_TENANT_SALT, chunking)
-    return Variant(model, chains.plan(root, request.tokens[: request.max_cached_tokens], chunking))
+    return HashedPrompt(model, chains.plan(root, request.tokens[: request.max_cached_tokens], chunking))
 
 
 class Prefix(NamedTuple):
@@ -148,23 +151,23 @@ class PrefixMatch:
 
     Attributes:
         request: The request.
-        variant: Its prompt, hashed for the variant.
+        prompt: Its prompt, hashed for the model variant.
         fingerprint: The variant's fingerprint.
         prompt_tokens: The length of the input.
         reserved_output_tokens: The output tokens that a worker reserves together with the input.
         gpu: Each worker's longest prefix in device pages.
         inflight: Each worker's longest prefixes in running prefills, longest first. Empty with sparse groups.
-        stored: The prompt's chunks, up to the last one that is in RAM, on SSD or in S3 and at which a restore can end.
-            An earlier chunk may have no copy.
+        stored: The prompt's consecutive chunks, from position `prompt.stored_from` to the last one that is in RAM, on
+            SSD or in S3 and at which a restore can end. An earlier chunk may have no copy. The last may be a tail.
         local_tokens: The end of each worker's last chunk or page on its own device, in its RAM or on its SSD.
         shared_tokens: With sparse groups, the longest prefix that any worker has computed or is computing, whether or
             not it can be reused. Otherwise 0.
         bytes_per_token: The KV cache of one token, in the layer groups that are not sparse.
-        sparse_bytes: The size of one window or recurrent state of all sparse groups.
+        sparse_bytes: The bytes that the sparse groups add to a restore: one window or recurrent state for each group.
     """
 
     request: GenerationRequest
-    variant: Variant
+    prompt: HashedPrompt
     fingerprint: str
     prompt_tokens: int
     reserved_output_tokens: int
@@ -201,14 +204,14 @@ class PrefixMatch:
         return self.inflight[worker][0].tokens if worker in self.inflight else 0
 
 
-def match_prefix(request: GenerationRequest, variant: Variant, fleet: Fleet) -> PrefixMatch:
+def match_prefix(request: GenerationRequest, prompt: HashedPrompt, fleet: Fleet) -> PrefixMatch:
     """Find every cached copy of a prompt. The module's docstring has an example."""
-    gpu = _match_device_pages(request, variant.chain, fleet.prefix_index)
-    inflight = _match_running_prefills(variant.chain, fleet.prefix_index)
-    stored = _match_stored_chunks(request, variant, fleet.tier_index)
+    gpu = _match_device_pages(request, prompt.chain, fleet.prefix_index)
+    inflight = _match_running_prefills(prompt.chain, fleet.prefix_index)
+    stored = _match_stored_chunks(request, prompt, fleet.tier_index)
 
     # With sparse groups, note how much of the prompt is shared, and then keep only the matches that can be reused.
-    sparse = variant.model.sparse_groups
+    sparse = prompt.model.sparse_groups
     shared_tokens = 0
     if sparse:
         on_devices = [prefix.tokens for prefix in gpu.values()]
@@ -216,18 +219,18 @@ def match_prefix(request: GenerationRequest, variant: Variant, fleet: Fleet) -> 
         shared_tokens = max([_end_of(stored), *on_devices, *in_prefill])
         inflight = {}  # A running prefill keeps its windows at few positions, and does not report which.
         restorable = restorable_chunks(sparse, len(stored), is_stored=lambda index, group: stored[index].has(group))
-        del stored[restorable:]
+        stored = stored[:restorable]
 
     # These workers have declined the request because they had evicted a prefix that the index still listed.
-    for worker in fleet.stale_workers(request.request_id):
+    for worker in fleet.workers_with_evicted_prefix(request.request_id):
         gpu.pop(worker, None)
         inflight.pop(worker, None)
 
-    groups = variant.model.groups
+    groups = prompt.model.groups
     return PrefixMatch(
         request=request,
-        variant=variant,
-        fingerprint=variant.model.fingerprint,
+        prompt=prompt,
+        fingerprint=prompt.model.fingerprint,
         prompt_tokens=len(request.tokens),
         reserved_output_tokens=request.initial_reserved_tokens(),
         gpu=gpu,
@@ -252,16 +255,17 @@ def _match_device_pages(request: GenerationRequest, chain: chains.Chain, index: 
         holders = index.in_gpu(chunk.hash)
         if holders != previous_holders:  # The same holders would all have a longer match already.
             previous_holders = holders
-            longest = dict.fromkeys(holders, Prefix(chunk.end, chunk.hash)) | longest  # A longer match stays.
+            matches_here = dict.fromkeys(holders, Prefix(chunk.end, chunk.hash))
+            longest = matches_here | longest  # A worker that is in `longest` keeps its longer match.
 
     # A match may continue for some pages into the next chunk. Each search costs hashes, so search only after the
     # prompt's last whole chunk, after the best few matches, and at the start of the prompt.
-    best_matches = sorted(set(longest.values()), reverse=True)[:_MAX_PAGE_SEARCHES]
+    best_matches = sorted(set(longest.values()), key=lambda prefix: prefix.tokens, reverse=True)[:_MAX_PAGE_SEARCHES]
     parents = [Prefix(chain.full_end, chain.head), *best_matches, Prefix(0, chain.base)]
     for parent in dict.fromkeys(parents):  # Without duplicates.
         for prefix in page_prefixes(request, parent, chain.chunking, index):
             for worker in index.in_gpu(prefix.hash):
-                if longest.get(worker, NO_PREFIX) < prefix:
+                if longest.get(worker, NO_PREFIX).tokens < prefix.tokens:
                     longest[worker] = prefix
     return longest
 
@@ -282,12 +286,13 @@ def page_prefixes(
 ) -> Iterator[Prefix]:
     """Yield the prompt's prefixes that end at a page inside the chunk after `parent`, longest first.
 
-    With pages (`chunking.tail_tokens`) of 16 tokens, a parent of 256 and a prompt of 300, the lengths are 288 and 272.
+    With pages of 16 tokens, a parent of 256 and a prompt of 300, the lengths are 288 and 272.
     To save hashes, a length is skipped unless some prefix on some device has that length (`index.ends`).
     """
     start = parent.tokens
+    page_tokens = chunking.tail_tokens  # If the model has no tails, this is a whole chunk and nothing is yielded.
     limit = min(request.max_cached_tokens, start + chunking.chunk_tokens - 1)
-    for end in reversed(range(start + chunking.tail_tokens, limit + 1, chunking.tail_tokens)):
+    for end in reversed(range(start + page_tokens, limit + 1, page_tokens)):
         if end in index.ends:
             yield Prefix(end, chains.node_hash(parent.hash, request.tokens[start:end], chunking))
 
@@ -295,55 +300,63 @@ def page_prefixes(
 # --- RAM, SSD and S3 ---
 
 
-def _match_stored_chunks(request: GenerationRequest, variant: Variant, index: TierIndex) -> list[StoredChunk]:
+def _match_stored_chunks(request: GenerationRequest, prompt: HashedPrompt, index: TierIndex) -> list[StoredChunk]:
     """Return the prompt's chunks up to the last one that the catalog or a worker has, and the longest tail after it."""
-    first_chunk = variant.stored_from // variant.chain.chunking.chunk_tokens
-    chunks = variant.chain.chunks[first_chunk:]
-    entries = list(variant.entries[: len(chunks)])
-
-    # Workers may have more chunks than the catalog lists, for example while they are still uploading them. If the
-    # catalog lists 2 of 5 chunks and a worker has the fourth, the fifth is dropped, and the third and fourth get
-    # entries without objects.
-    locations_by_chunk = [index.find(chunk.hash) for chunk in chunks]
-    while len(locations_by_chunk) > len(entries) and not locations_by_chunk[-1]:
-        locations_by_chunk.pop()
-    entries += map(_entry_without_objects, chunks[len(entries) : len(locations_by_chunk)])
-
+    entries = _whole_chunk_entries(prompt, index)
     last_chunk = entries[-1].chunk if entries else None
-    tail = _longest_tail(request, variant, last_chunk, index)
+    tail = _longest_tail(request, prompt, last_chunk, index)
     if tail:
         entries.append(tail)
-        locations_by_chunk.append(index.find(tail.chunk.hash))
 
     # Consecutive chunks are usually in the same places, so reuse the previous chunk's holders and copies.
     stored: list[StoredChunk] = []
     previous_locations = None
     holders = index.holders(())
-    for entry, locations in zip(entries, locations_by_chunk, strict=True):
+    for entry in entries:
+        locations = index.find(entry.chunk.hash)
         if locations != previous_locations:
             previous_locations = locations
             holders = index.holders(locations)
-        copies = [_copies(entry.chunk, group, holders) for group in variant.model.groups]
+        copies = [_copies(entry.chunk, group, holders) for group in prompt.model.groups]
         if stored and stored[-1].copies == copies:
             copies = stored[-1].copies
         stored.append(StoredChunk(entry, copies))
     return stored
 
 
+def _whole_chunk_entries(prompt: HashedPrompt, index: TierIndex) -> list[ChunkEntry]:
+    """Return an entry for each whole chunk from `stored_from` to the last one that the catalog or a worker has.
+
+    Workers may have chunks that the catalog does not list, for example while they are still uploading them:
+
+        chunk        0          1          2            3            4
+        found in     catalog    catalog    nowhere      a worker     nowhere
+        its entry    catalog's  catalog's  no objects   no objects   left out
+    """
+    first_chunk = prompt.stored_from // prompt.chain.chunking.chunk_tokens
+    chunks = prompt.chain.chunks[first_chunk:]
+    listed = prompt.entries[: len(chunks)]
+
+    unlisted = list(chunks[len(listed) :])
+    while unlisted and not index.find(unlisted[-1].hash):
+        unlisted.pop()
+    return [*listed, *map(_entry_without_objects, unlisted)]
+
+
 def _longest_tail(
-    request: GenerationRequest, variant: Variant, parent: Chunk | None, index: TierIndex
+    request: GenerationRequest, prompt: HashedPrompt, parent: Chunk | None, index: TierIndex
 ) -> ChunkEntry | None:
     """Return the longest tail that the catalog or a worker has after `parent`, or at `stored_from` without a parent."""
-    start = parent.end if parent else variant.stored_from
-    parent_hash = parent.hash if parent else variant.chain.hash_at(start)
+    start = parent.end if parent else prompt.stored_from
+    parent_hash = parent.hash if parent else prompt.chain.hash_at(start)
 
-    catalog_tail = variant.tail
+    catalog_tail = prompt.tail
     if catalog_tail is not None and catalog_tail.chunk.start != start:
         catalog_tail = None  # It does not continue `parent`.
 
-    # Look for a longer tail on the workers. `index` is false if none of them has reported RAM or an SSD.
-    chunking = variant.chain.chunking
-    if index and start % chunking.chunk_tokens == 0:
+    # Look for a longer tail on the workers.
+    chunking = prompt.chain.chunking
+    if index.has_locations and start % chunking.chunk_tokens == 0:
         tokens = request.tokens[start : min(request.max_cached_tokens, start + chunking.chunk_tokens)]
         for tail in reversed(chains.tails_after(parent_hash, tokens, start, chunking)):
             if catalog_tail is not None and catalog_tail.chunk.end >= tail.end:
@@ -379,6 +392,7 @@ def _entry_without_objects(node: chains.Node) -> ChunkEntry:
 
 
 def _copies(chunk: Chunk, group: LayerGroup, holders: Mapping[tuple[Tier, str], Collection[str]]) -> Copies:
+    """Return where one layer group of a chunk is stored. `holders` has the chunk's workers by tier and group name."""
     object_sizes = {receipt.group: receipt.size for receipt in chunk.receipts}  # One receipt for each object in S3.
     size = object_sizes.get(group.name) or group.stored_bytes(chunk.end - chunk.start)
     ram = holders.get((Tier.RAM, group.name), ())

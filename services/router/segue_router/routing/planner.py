@@ -1,8 +1,14 @@
 """The routing pipeline: match the prompt, filter the workers, score a shortlist, and pick an order.
 
-`steps` calls `plan_request` for each plan, directly or through `fast_path`. The pipeline itself is `_plan_on_workers`.
-Its result is a `Plan`: the candidates in the order in which they get offers, or the reason why there is none. Along the
-way, a counter named `pruned` records how many workers and candidates were left out, by reason.
+`plan_request` is the entry point, and `_run_pipeline` has the four stages. The result is a `Plan`: the candidates in
+the order in which they get offers, or the `Obstacle` that explains why there is none. A plan also has:
+
+    pruned   How many workers and candidates were left out, by reason. Each stage adds to one shared counter.
+    demand   The device time that the request needs, from which the router predicts waits in its queue.
+    prompt   The facts that the fleet records when an offer is sent, such as the chunks that will be prefilled.
+
+A model name can have several variants, whose chunk hashes differ. `prompts` is therefore the request's one prompt,
+hashed once for each variant. Each variant is matched, filtered and scored by itself, and all are ranked together.
 
 Two kinds of plan single out one worker: the plan for a request's `preferred_worker`, and the plan that asks a worker to
 reserve capacity for a starved request (`with_starvation_reservation`).
@@ -26,7 +32,7 @@ from segue_router.routing.demand import estimate_demand
 from segue_router.routing.feedback import Burst, PlannedPrompt
 from segue_router.routing.filters import FILTERS, FilterContext, filter_context, filter_workers, find_draining_holders
 from segue_router.routing.fleet import Fleet, WorkerView
-from segue_router.routing.match import PrefixMatch, Variant, match_prefix
+from segue_router.routing.match import HashedPrompt, PrefixMatch, match_prefix
 from segue_router.routing.pick import favor_least_used, rank, rendezvous_hash
 from segue_router.routing.plan import DEFAULT_TIEBREAK, Obstacle, ObstacleKind, Plan, TieBreak
 from segue_router.routing.score import Scorer, penalize_recomputation, shortlist, worker_terms
@@ -34,7 +40,7 @@ from segue_router.routing.score import Scorer, penalize_recomputation, shortlist
 
 def plan_request(
     request: GenerationRequest,
-    variants: Sequence[Variant],
+    prompts: Sequence[HashedPrompt],
     fleet: Fleet,
     now_ms: float,
     avoid: Collection[str] = (),
@@ -44,33 +50,33 @@ def plan_request(
 
     Args:
         request: The request, including any tokens generated before a resume.
-        variants: The prompt hashed for each variant of the requested model; empty if the model is unknown.
+        prompts: The prompt hashed for each variant of the requested model; empty if the model is unknown.
         fleet: The router's view of the workers.
         now_ms: The router's clock.
         avoid: Workers that recently failed this request. They rank last.
         only_worker: If set, no other worker is considered.
     """
     if only_worker is None:
-        preferred = _plan_on_preferred_worker(request, variants, fleet, now_ms, avoid)
+        preferred = _plan_on_preferred_worker(request, prompts, fleet, now_ms, avoid)
         if preferred is not None:
             return preferred
 
     allowed = _allowed_workers(fleet, only_worker)
-    plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, preempting_workers=())
+    plan = _run_pipeline(allowed, request, prompts, fleet, now_ms, avoid, preempting_workers=())
     if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_CAPACITY:
         return plan
 
     # Every worker is full, but some may preempt background work or a tenant that is above its fair share.
     preempting_workers = fleet.workers_that_may_preempt(request, now_ms)
     if preempting_workers:
-        plan = _plan_on_workers(allowed, request, variants, fleet, now_ms, avoid, preempting_workers)
+        plan = _run_pipeline(allowed, request, prompts, fleet, now_ms, avoid, preempting_workers)
     return plan
 
 
-def _plan_on_workers(
+def _run_pipeline(
     allowed: Collection[WorkerView],
     request: GenerationRequest,
-    variants: Sequence[Variant],
+    prompts: Sequence[HashedPrompt],
     fleet: Fleet,
     now_ms: float,
     avoid: Collection[str],
@@ -80,11 +86,11 @@ def _plan_on_workers(
     pruned: Counter[str] = Counter()
 
     # Match.
-    matches = [match_prefix(request, variant, fleet) for variant in variants]
+    matches = [match_prefix(request, prompt, fleet) for prompt in prompts]
     # A draining worker stays eligible if it holds much more of the conversation than any other worker.
-    holders = find_draining_holders(matches, fleet)
+    draining_holders = find_draining_holders(matches, fleet)
     contexts = [
-        filter_context(match, fleet, now_ms, draining_holders=holders, capacity_exempt=preempting_workers)
+        filter_context(match, fleet, now_ms, draining_holders=draining_holders, capacity_exempt=preempting_workers)
         for match in matches
     ]
 
@@ -93,7 +99,7 @@ def _plan_on_workers(
     if not scored.candidates:
         demands = (estimate_demand(match, fleet, best=None) for match in matches)
         demand = next((demand for demand in demands if demand is not None), None)
-        return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned), demand=demand)
+        return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, prompts, pruned), demand=demand)
     tokens_in_burst = max(burst_tokens(match, fleet, now_ms) for match in matches)
     candidates = penalize_recomputation(scored.candidates, fleet, avoid, tokens_in_burst, prefetch=request.prefetch)
 
@@ -105,12 +111,14 @@ def _plan_on_workers(
     best = picked.candidates[0]
     best_match = scored.scorers[best.fingerprint].match
     return Plan(
-        ranked=tuple(scored.scorers[candidate.fingerprint].with_chain(candidate) for candidate in picked.candidates),
+        ranked=tuple(
+            scored.scorers[candidate.fingerprint].with_restore_chain(candidate) for candidate in picked.candidates
+        ),
         pruned=_pruned_counts(pruned),
         tiebreak=picked.tiebreak,
         demand=estimate_demand(best_match, fleet, best),
         prompt=PlannedPrompt(
-            chunks={variant.model.fingerprint: variant.chain.chunks for variant in variants},
+            chunks={prompt.model.fingerprint: prompt.chain.chunks for prompt in prompts},
             burst=picked.burst,
             preempting_tenant=request.tenant_tag if preempting_workers else None,
             only_peer=_only_peer(best_match, best),
@@ -134,7 +142,7 @@ def _filter_and_score(
     avoid: Collection[str],
     pruned: Counter[str],
 ) -> _Scored:
-    """For each variant, filter the workers and build the candidates of the most promising ones."""
+    """For each variant, filter the workers and build the candidates of the best ones. This adds to `pruned`."""
     candidates: list[Candidate] = []
     scorers: dict[str, Scorer] = {}
     tiebreak = DEFAULT_TIEBREAK
@@ -150,7 +158,7 @@ def _filter_and_score(
             fastest_ms_per_token = min([terms.prefill_ms_per_token for terms in workers])
             tiebreak = initial_tiebreak(match, fastest_ms_per_token, fleet.config.coalesce_min_prefill_ms)
 
-        tiebreak_key = tiebreak.key or context.request.request_id
+        tiebreak_key = tiebreak.key or context.request.request_id  # Its hash with a worker's id orders tied workers.
         shortlisted = shortlist(workers, match, fleet.config.shortlist_size, avoid, tiebreak_key)
         pruned["shortlist"] += len(workers) - len(shortlisted)
 
@@ -181,10 +189,11 @@ def _pick(
     policy = BurstPolicy(match, same_variant, fleet, now_ms)
     burst = policy.burst(tiebreak)
     if burst is not None:
-        wider_tie = policy.spread(burst)
-        if wider_tie is not None:
+        # To spread a burst, workers that are somewhat slower than the best one count as tied with it.
+        spreading_tiebreak = policy.spread(burst)
+        if spreading_tiebreak is not None:
             kept = _distinct_workers_first(ranked)[:max_ranked]
-            tiebreak = favor_least_used(kept, avoid, wider_tie, burst.counts)
+            tiebreak = favor_least_used(kept, avoid, spreading_tiebreak, burst.counts)
 
     # The decision record has only the kept candidates, so the final order must follow from them alone.
     return _Picked(rank(match.request.request_id, kept, avoid, tiebreak), tiebreak, burst)
@@ -196,7 +205,7 @@ def _pick(
 def with_starvation_reservation(
     plan: Plan,
     request: GenerationRequest,
-    variants: Sequence[Variant],
+    prompts: Sequence[HashedPrompt],
     fleet: Fleet,
     now_ms: float,
     only_worker: WorkerView | None = None,
@@ -206,14 +215,18 @@ def with_starvation_reservation(
     That worker makes the reservation when it declines an offer. If it is not in the plan because it is full, it is
     therefore added as the last candidate. The other arguments are those of `plan_request`.
     """
-    matches = [match_prefix(request, variant, fleet) for variant in variants]
+    matches = [match_prefix(request, prompt, fleet) for prompt in prompts]
     # Exempt all workers from the capacity filters, because the reservation is meant for a worker that is full.
     contexts = [filter_context(match, fleet, now_ms, capacity_exempt=fleet.views()) for match in matches]
     allowed = _allowed_workers(fleet, only_worker)
     views = [view for context in contexts for view in filter_workers(allowed, context).accepted]
 
     def preference(view: WorkerView) -> tuple[bool, int, int, int]:
-        """Keep an existing reservation. Otherwise prefer fewer reservations for other requests, then more pages."""
+        """Return a key that is highest for the best worker. Its items are in the order of their importance.
+
+        The best worker has a reservation for this request already. Otherwise it has the fewest reservations for other
+        requests, and then the most available pages. The hash breaks ties.
+        """
         reservations = view.load.starvation_reservations
         has_reserved = any(reservation.request_id == request.request_id for reservation in reservations)
         available_pages = view.free_pages + view.load.pages.evictable
@@ -225,7 +238,7 @@ def with_starvation_reservation(
     if any(option.candidate.worker == chosen.worker for option in plan.ranked):
         return replace(plan, reserve_on=chosen.worker)
 
-    chosen_plan = _plan_on_worker(chosen, contexts, fleet, now_ms, pruned=Counter())
+    chosen_plan = _plan_on_single_worker(chosen, contexts, fleet, now_ms, pruned=Counter())
     if chosen_plan is None:
         return plan
     ranked = (*plan.ranked[: fleet.config.max_ranked - 1], chosen_plan.ranked[0])
@@ -234,7 +247,7 @@ def with_starvation_reservation(
 
 
 def _plan_on_preferred_worker(
-    request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float, avoid: Collection[str]
+    request: GenerationRequest, prompts: Sequence[HashedPrompt], fleet: Fleet, now_ms: float, avoid: Collection[str]
 ) -> Plan | None:
     """Return a plan for the request's `preferred_worker`, or None if there is none or it cannot take the request.
 
@@ -244,17 +257,17 @@ def _plan_on_preferred_worker(
     if view is None or view.worker in avoid or not fleet.takes_requests(view):
         return None
 
-    contexts = [filter_context(match_prefix(request, variant, fleet), fleet, now_ms) for variant in variants]
+    contexts = [filter_context(match_prefix(request, prompt, fleet), fleet, now_ms) for prompt in prompts]
     pruned = Counter({"not-preferred": len(fleet.views()) - 1})
-    plan = _plan_on_worker(view, contexts, fleet, now_ms, pruned)
-    # `is_fast_path` makes the router machine ask for a full plan if this worker declines.
+    plan = _plan_on_single_worker(view, contexts, fleet, now_ms, pruned)
+    # `is_fast_path` marks a plan that has not considered all workers. If this worker declines, a full plan is made.
     return None if plan is None else replace(plan, is_fast_path=True)
 
 
-def _plan_on_worker(
+def _plan_on_single_worker(
     view: WorkerView, contexts: Sequence[FilterContext], fleet: Fleet, now_ms: float, pruned: Counter[str]
 ) -> Plan | None:
-    """Rank one worker's candidates for the first variant with which it passes the filters, or return None."""
+    """Rank one worker's candidates for the first variant that has any, or return None. This adds to `pruned`."""
     for context in contexts:
         if not filter_workers([view], context).accepted:
             continue
@@ -269,9 +282,9 @@ def _plan_on_worker(
         if not ranked:
             continue
 
-        chunks = {match.fingerprint: match.variant.chain.chunks}
+        chunks = {match.fingerprint: match.prompt.chain.chunks}
         return Plan(
-            ranked=tuple(map(scorer.with_chain, ranked)),
+            ranked=tuple(map(scorer.with_restore_chain, ranked)),
             pruned=_pruned_counts(pruned),
             demand=estimate_demand(match, fleet, ranked[0]),
             prompt=PlannedPrompt(chunks, only_peer=_only_peer(match, ranked[0])),
@@ -308,14 +321,14 @@ def no_worker(request: GenerationRequest) -> Obstacle:
     return Obstacle(ObstacleKind.NO_WORKER, f"no worker serves model {request.model!r} now")
 
 
-def _obstacle(request: GenerationRequest, variants: Sequence[Variant], rejected: Counter[str]) -> Obstacle:
+def _obstacle(request: GenerationRequest, prompts: Sequence[HashedPrompt], rejected: Counter[str]) -> Obstacle:
     """Explain an empty plan from the number of workers that each filter rejected."""
-    if not variants:
+    if not prompts:
         detail = f"model {request.model!r} is not known: list the served names with ListModels"
         return Obstacle(ObstacleKind.UNKNOWN_MODEL, detail)
 
     tokens = len(request.tokens)
-    max_context = max(variant.model.max_context for variant in variants)
+    max_context = max(prompt.model.max_context for prompt in prompts)
     if max_context and tokens >= max_context:
         detail = f"{tokens} tokens allow no output in the model's context of {max_context}: shorten the prompt"
         return Obstacle(ObstacleKind.TOO_LONG, detail)

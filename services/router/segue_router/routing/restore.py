@@ -65,7 +65,7 @@ def possible_restores(
 
     `peer_readers` is the number of workers that would share the peer's bandwidth, including this one.
     """
-    if resident_tokens < match.variant.stored_from or not match.stored:
+    if resident_tokens < match.prompt.stored_from or not match.stored:
         return  # Nothing is stored, or `match.stored` starts after the worker's prefix ends, which would leave a gap.
     costs = view.costs
     peer = costs.tier_cost(Tier.PEER, peer_readers)

@@ -3,12 +3,12 @@
 A plan may need the catalog's entries for the prompt, but this package does no I/O. `plan_steps` is therefore a
 generator that yields each question for the catalog, and the caller writes the answer into the yielded object:
 
-    for step in plan_steps(request, variants, fleet, clock):
+    for step in plan_steps(request, prompts, fleet, clock):
         match step:
             case HasMore():
-                step.answer = await has_more(step.variant, step.tokens)
+                step.answer = await has_more(step.prompt, step.tokens)
             case LookUp():
-                step.variants = await look_up(step.variants)
+                step.prompts = await look_up(step.prompts)
             case Plan():
                 return step
 """
@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from segue.protocol.messages import GenerationRequest
 from segue_router.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import Variant
+from segue_router.routing.match import HashedPrompt
 from segue_router.routing.plan import Plan
 from segue_router.routing.planner import plan_request, with_starvation_reservation
 from segue_router.routing.suspects import Suspect, place_suspect
@@ -31,21 +31,21 @@ from segue_router.routing.suspects import Suspect, place_suspect
 class HasMore:
     """Asks whether S3 has more than `tokens` of the prompt. A caller that cannot find out leaves `answer` True."""
 
-    variant: Variant
+    prompt: HashedPrompt
     tokens: int
     answer: bool = True
 
 
 @dataclass(slots=True)
 class LookUp:
-    """Asks the caller to replace `variants` with copies that have the catalog's entries, as far as they are known."""
+    """Asks the caller to replace `prompts` with copies that have the catalog's entries, as far as they are known."""
 
-    variants: Sequence[Variant]
+    prompts: Sequence[HashedPrompt]
 
 
 def plan_steps(
     request: GenerationRequest,
-    variants: Sequence[Variant],
+    prompts: Sequence[HashedPrompt],
     fleet: Fleet,
     clock: Callable[[], float],
     avoid: Collection[str] = (),
@@ -61,7 +61,7 @@ def plan_steps(
 
     Args:
         request: The request, including any tokens generated before a resume.
-        variants: The prompt hashed for each variant of the requested model; empty if the model is unknown.
+        prompts: The prompt hashed for each variant of the requested model; empty if the model is unknown.
         fleet: The router's view of the workers.
         clock: Returns the router's time in ms.
         avoid: Workers that recently failed this request. They rank last.
@@ -72,46 +72,46 @@ def plan_steps(
     # A conversation's next turn is usually on a device already, and then needs no lookup.
     needs_full_plan = skip_fast_path or reserve_if_declined or suspect is not None
     if not needs_full_plan:
-        fast_plan = yield from _try_fast_path(request, variants, fleet, clock, avoid)
+        fast_plan = yield from _try_fast_path(request, prompts, fleet, clock, avoid)
         if fast_plan is not None:
             yield fast_plan
             return
 
-    lookup = LookUp(variants)
+    lookup = LookUp(prompts)
     yield lookup
-    variants = lookup.variants
+    prompts = lookup.prompts
 
     only_worker = None
     if suspect is not None:
-        placement = place_suspect(suspect, request, variants, fleet, clock())
+        placement = place_suspect(suspect, request, prompts, fleet, clock())
         if placement.obstacle is not None:
             yield Plan(obstacle=placement.obstacle)
             return
         only_worker = placement.only_worker
 
-    plan = plan_request(request, variants, fleet, clock(), avoid, only_worker)
+    plan = plan_request(request, prompts, fleet, clock(), avoid, only_worker)
     if reserve_if_declined:
-        plan = with_starvation_reservation(plan, request, variants, fleet, clock(), only_worker)
+        plan = with_starvation_reservation(plan, request, prompts, fleet, clock(), only_worker)
     yield plan
 
 
 def _try_fast_path(
     request: GenerationRequest,
-    variants: Sequence[Variant],
+    prompts: Sequence[HashedPrompt],
     fleet: Fleet,
     clock: Callable[[], float],
     avoid: Collection[str],
 ) -> Generator[HasMore, None, Plan | None]:
     """Return a plan for the workers that have most of the prompt on their device, or None if a full plan is needed."""
-    device_tokens = [device_prefix(request, variant, fleet, clock(), avoid) for variant in variants]
+    device_tokens = [device_prefix(request, prompt, fleet, clock(), avoid) for prompt in prompts]
     if not any(device_tokens):
         return None
 
     longest = max(device_tokens)
-    variant = variants[device_tokens.index(longest)]
-    if not rest_is_new(request, variant, fleet, longest):
-        has_more = HasMore(variant, longest)
+    prompt = prompts[device_tokens.index(longest)]
+    if not rest_is_new(request, prompt, fleet, longest):
+        has_more = HasMore(prompt, longest)
         yield has_more
         if has_more.answer:
             return None
-    return plan_on_device(request, variants, device_tokens, fleet, clock(), avoid)
+    return plan_on_device(request, prompts, device_tokens, fleet, clock(), avoid)

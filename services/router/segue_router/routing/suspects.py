@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from segue.protocol.messages import GenerationRequest
 from segue_router.routing.filters import filter_context, filter_workers
 from segue_router.routing.fleet import Fleet, WorkerView
-from segue_router.routing.match import Variant, match_prefix
+from segue_router.routing.match import HashedPrompt, match_prefix
 from segue_router.routing.plan import Obstacle, ObstacleKind
 
 WAIT_AFTER_CRASH_MS = 5_000.0
@@ -55,13 +55,13 @@ _WAIT = Placement(obstacle=Obstacle(ObstacleKind.SUSPECT, _WAIT_DETAIL))
 
 
 def place_suspect(
-    suspect: Suspect, request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float
+    suspect: Suspect, request: GenerationRequest, prompts: Sequence[HashedPrompt], fleet: Fleet, now_ms: float
 ) -> Placement:
     """Choose the newest worker that can run a suspect, or make the suspect wait while a crash would do more harm."""
     # Ignore free capacity, because routers do not agree on it and would choose different workers.
     suitable: dict[str, WorkerView] = {}
-    for variant in variants:
-        context = filter_context(match_prefix(request, variant, fleet), fleet, now_ms)
+    for prompt in prompts:
+        context = filter_context(match_prefix(request, prompt, fleet), fleet, now_ms)
         for view in filter_workers(fleet.views().values(), context, ignore_capacity=True).accepted:
             suitable[view.worker] = view
 

@@ -43,7 +43,7 @@ from segue_router.controller.machine import RouterMachine
 from segue_router.routing import discovery
 from segue_router.routing.config import DiscoveryConfig
 from segue_router.routing.discovery import (
-    AskSnapshot,
+    AskFullReport,
     DiscoveryEffect,
     Elect,
     HeartbeatAccepted,
@@ -179,7 +179,7 @@ class WorkerMonitor:
                     # `term` numbers the elections, so that the worker can ignore a late one. `sequence` is the last
                     # heartbeat that arrived, from which the worker continues.
                     self._send_control(effect.tunnel, ElectTunnel(effect.term, effect.sequence))
-                case AskSnapshot():
+                case AskFullReport():
                     self._send_control(effect.tunnel, SnapshotRequest())
                 case WorkerRemoved():
                     self.fleet.forget(effect)
@@ -214,12 +214,12 @@ class WorkerMonitor:
             pool.note_heartbeat(heartbeat.worker)  # This extends its grace period if it has left the endpoint map.
 
         view = self.fleet.views()[heartbeat.worker]
-        view.expired = not pool.has_endpoint(heartbeat.worker)
+        view.unlisted = not pool.has_endpoint(heartbeat.worker)
         # These two checks visit every worker, so they run only if this heartbeat may have changed their result.
         serves_new_model = not self._served.issuperset(_served_models(heartbeat))
         if view.draining or serves_new_model:
             self._replan_if_served_models_changed()
-        if heartbeat.draining or view.expired:
+        if heartbeat.draining or view.unlisted:
             self._report_leaving_workers()
 
         if self._machine.waiting:  # Requests are queued at this router.

@@ -29,7 +29,7 @@ async def test_chunks_after_the_last_known_state_are_looked_up_again() -> None:
     cache = FactCache(FactConfig(ttl_ms=float("inf")))
     lookups = ChunkLookup(channel, cache, Mock(), lambda work, _: asyncio.create_task(work))
     results = [await lookups.lookup(UNSTORED, REQUEST, budget_s=60.0) for _ in range(3)]
-    assert [result.variant.entries for result in results] == [before, after, after]
+    assert [result.prompt.entries for result in results] == [before, after, after]
     assert [call.args[0].start for call in rpc.await_args_list] == [0, 400]
 
 

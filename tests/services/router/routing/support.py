@@ -29,7 +29,7 @@ from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
 from segue_router.routing.discovery import HeartbeatAccepted
 from segue_router.routing.feedback import LoadAssumed, OfferAccepted
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import Variant, make_variant
+from segue_router.routing.match import HashedPrompt, hash_prompt
 from segue_router.routing.plan import Plan
 from segue_router.routing.planner import plan_request
 from segue_router.routing.prefix_index import PrefixIndex
@@ -89,7 +89,7 @@ def fleet_of(*heartbeats: Heartbeat, now_ms: float = 0.0) -> Fleet:
 
 def device_pages(request: GenerationRequest, tokens: int) -> tuple[Resident, ...]:
     """Return the heartbeat entries for a prompt's first `tokens` in device pages, which may end inside a chunk."""
-    nodes = chains.plan(make_variant(MODEL, request).chain.base, request.tokens[:tokens]).nodes
+    nodes = chains.plan(hash_prompt(MODEL, request).chain.base, request.tokens[:tokens]).nodes
     return tuple(Resident(node.hash, node.end, Tier.GPU, MODEL.fingerprint) for node in nodes)
 
 
@@ -97,7 +97,7 @@ def cached_chunks(
     request: GenerationRequest, *tiers: Tier, count: int | None = None, **fields: Any
 ) -> tuple[Resident, ...]:
     """Return the heartbeat entries that advertise a prompt's first `count` chunks in the given tiers."""
-    chunks = make_variant(MODEL, request).chain.chunks[:count]
+    chunks = hash_prompt(MODEL, request).chain.chunks[:count]
     return tuple(
         Resident(chunk.hash, chunk.end, tier, MODEL.fingerprint, **fields) for chunk in chunks for tier in tiers
     )
@@ -108,7 +108,7 @@ def held_objects(tier: Tier, group: LayerGroup, *chunks: chains.Node) -> HeldObj
     return HeldObjects(tier, group.name, tuple(short_hash(chunk.hash) for chunk in chunks))
 
 
-def stored_variant(request: GenerationRequest, tail: bool = False) -> Variant:
+def stored_prompt(request: GenerationRequest, tail: bool = False) -> HashedPrompt:
     """Hash a prompt whose chunks are all in the object store."""
     receipts = tuple(Receipt(group.name, "b", "k", size=0, content_id="c") for group in MODEL.groups)
 
@@ -117,13 +117,15 @@ def stored_variant(request: GenerationRequest, tail: bool = False) -> Variant:
             Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts, tail=chunk.is_tail)
         )
 
-    chain = make_variant(MODEL, request).chain
-    return Variant(MODEL, chain, tuple(map(entry, chain.chunks)), entry(chain.tail) if tail and chain.tail else None)
+    chain = hash_prompt(MODEL, request).chain
+    return HashedPrompt(
+        MODEL, chain, tuple(map(entry, chain.chunks)), entry(chain.tail) if tail and chain.tail else None
+    )
 
 
 def plan_for(fleet: Fleet, request: GenerationRequest, now_ms: float = 0.0, **options: Any) -> Plan:
     """Plan a request of which the catalog has nothing."""
-    return plan_request(request, [make_variant(MODEL, request)], fleet, now_ms, **options)
+    return plan_request(request, [hash_prompt(MODEL, request)], fleet, now_ms, **options)
 
 
 def best_of(plan: Plan) -> Candidate:
@@ -155,12 +157,12 @@ class Case:
     """All inputs of one routing decision."""
 
     request: GenerationRequest
-    variant: Variant
+    prompt: HashedPrompt
     heartbeats: list[Heartbeat]
 
     def plan(self, config: RoutingConfig = ROUTING_CONFIG, avoid: Collection[str] = ()) -> Plan:
         return plan_request(
-            self.request, [self.variant], observe(Fleet(config), *self.heartbeats), now_ms=0.0, avoid=avoid
+            self.request, [self.prompt], observe(Fleet(config), *self.heartbeats), now_ms=0.0, avoid=avoid
         )
 
 
@@ -169,7 +171,7 @@ def random_case(seed: int, workers: int = 0, max_tokens: int = 1_600) -> Case:
     rng = random.Random(seed)
     request = make_request(rng.randint(20, max_tokens), f"r{seed}")
     names = [f"w{index}" for index in range(workers or rng.randint(1, 5))]
-    complete = stored_variant(request, tail=rng.random() < 0.5)
+    complete = stored_prompt(request, tail=rng.random() < 0.5)
     entries = []
     for entry in complete.entries[: rng.randint(0, len(complete.entries))]:
         receipts = tuple(
@@ -188,7 +190,7 @@ def _random_heartbeat(worker: str, request: GenerationRequest, rng: random.Rando
         resident += cached_chunks(
             request, Tier.GPU, count=rng.choice([0, rng.randint(0, request.max_cached_tokens // 256)])
         )
-        nodes = make_variant(MODEL, request).chain.nodes
+        nodes = hash_prompt(MODEL, request).chain.nodes
         for tier, group in product((Tier.RAM, Tier.SSD), MODEL.groups):
             held.append(held_objects(tier, group, *(node for node in nodes if rng.random() < 0.3)))
     total = rng.choice([60, 1_000])

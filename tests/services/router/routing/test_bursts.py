@@ -12,7 +12,7 @@ from segue.protocol.messages import AssignmentId, GenerationRequest, Load, Prefi
 from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
 from segue_router.routing.feedback import LoadAssumed, LoadReleased
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import make_variant
+from segue_router.routing.match import hash_prompt
 from segue_router.routing.pick import rank
 from segue_router.routing.plan import DEFAULT_TIEBREAK
 from tests.services.router.routing.support import (
@@ -38,7 +38,7 @@ def member(index: int, unique_tokens: int = 40) -> GenerationRequest:
     return replace(make_request(len(tokens), f"r{index}"), tokens=tokens)
 
 
-CHUNKS = make_variant(MODEL, member(0)).chain.chunks
+CHUNKS = hash_prompt(MODEL, member(0)).chain.chunks
 
 
 def idle_fleet(workers: int = 8, tiers: tuple[TierCost, ...] = TIERS, **config: Any) -> Fleet:
@@ -71,7 +71,7 @@ def test_a_burst_on_busy_workers_also_gets_two_copies() -> None:
 def test_planning_alone_starts_no_burst() -> None:
     fleet = idle_fleet()
     assert plan_for(fleet, member(0)).prompt.burst is not None
-    assert fleet.active_burst(CHUNKS, now_ms=0) is None
+    assert fleet.bursts.find(CHUNKS, now_ms=0) is None
 
 
 def test_different_prefixes_get_different_workers() -> None:
@@ -150,5 +150,5 @@ def test_a_retried_request_counts_only_for_its_last_worker() -> None:
     for attempt, option in enumerate(plan.ranked, 1):
         fleet.account(LoadAssumed(AssignmentId("r0", attempt), option.candidate, plan.prompt), now_ms=0)
         fleet.account(LoadReleased(AssignmentId("r0", attempt)), now_ms=0)
-        burst = fleet.active_burst(CHUNKS, now_ms=0)
+        burst = fleet.bursts.find(CHUNKS, now_ms=0)
         assert burst is not None and +burst.counts == {option.candidate.worker: 1}

@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from segue.protocol.messages import CrashReport, Heartbeat
 from segue_router.routing.discovery import (
-    AskSnapshot,
+    AskFullReport,
     Elect,
     HeartbeatAccepted,
     Loss,
@@ -76,7 +76,7 @@ def test_heartbeats_that_are_lost_in_an_election_and_repeated_leave_no_gap() -> 
         HeartbeatAccepted(repeated, reset=False, apply_resident=True)
     ]
     after_a_gap = heartbeat(sequence=7, repeats=1)  # It repeats heartbeat 6, but not 5.
-    assert registry.heartbeat_received(tunnel=3, heartbeat=after_a_gap, now_ms=4)[0] == AskSnapshot(tunnel=3)
+    assert registry.heartbeat_received(tunnel=3, heartbeat=after_a_gap, now_ms=4)[0] == AskFullReport(tunnel=3)
 
 
 def test_the_loss_of_a_draining_worker_is_marked_as_draining() -> None:
@@ -93,7 +93,7 @@ def test_sequence_gap_discards_prefixes_until_a_snapshot() -> None:
     registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, snapshot=True), now_ms=1)
     effects = registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=3), now_ms=2)
     assert effects == [
-        AskSnapshot(tunnel=1),
+        AskFullReport(tunnel=1),
         HeartbeatAccepted(heartbeat(sequence=3), reset=True, apply_resident=False),
     ]
     assert registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=4), now_ms=3) == [
@@ -194,7 +194,7 @@ def test_heartbeat_timeout_is_reported_once_and_the_worker_can_recover() -> None
     ]
     assert registry.tick(now_ms=7_000) == []
     assert type_names(registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=2), now_ms=8_000)) == [
-        "AskSnapshot",
+        "AskFullReport",
         "HeartbeatAccepted",
     ]
 
@@ -206,7 +206,7 @@ def test_an_election_replaces_a_request_that_may_have_been_lost() -> None:
     registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=1, snapshot=True, held_reset=True), now_ms=1)
     # After the gap, this snapshot restores only the device's prefixes. RAM and SSD must still be listed.
     effects = registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=3, snapshot=True), now_ms=2)
-    assert effects[0] == AskSnapshot(tunnel=1)
+    assert effects[0] == AskFullReport(tunnel=1)
     assert type_names(registry.heartbeat_received(tunnel=1, heartbeat=heartbeat(sequence=4), now_ms=3)) == [
         "HeartbeatAccepted"
     ]
@@ -217,7 +217,7 @@ def test_an_election_replaces_a_request_that_may_have_been_lost() -> None:
 
     registry.tick(now_ms=10_000)
     effects = registry.heartbeat_received(tunnel=3, heartbeat=heartbeat(sequence=7, snapshot=True), now_ms=10_001)
-    assert effects[0] == AskSnapshot(tunnel=3)
+    assert effects[0] == AskFullReport(tunnel=3)
 
 
 def test_worker_that_never_sends_a_heartbeat_expires() -> None:
@@ -284,7 +284,7 @@ class RegistryMachine(RuleBasedStateMachine):
             assert record.tunnels, "a worker without a tunnel"
             assert record.elected in record.tunnels
             assert all(self.open.get(tunnel) == record.worker for tunnel in record.tunnels)
-        live = {(record.worker, record.epoch) for record in self.registry.records() if not record.silent}
+        live = {(record.worker, record.epoch) for record in self.registry.records() if not record.is_lost}
         for key, count in self.known.items():
             assert not count or key in live, f"{key} disappeared without WorkerUnavailable"
 

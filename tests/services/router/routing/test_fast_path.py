@@ -13,7 +13,7 @@ from segue.protocol.messages import AssignmentId, Load, PrefillCost, Tier, TierC
 from segue_router.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue_router.routing.feedback import LoadAssumed
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import make_variant
+from segue_router.routing.match import hash_prompt
 from segue_router.routing.plan import Plan
 from tests.services.router.routing.support import (
     MODEL,
@@ -28,7 +28,7 @@ from tests.services.router.routing.support import (
 )
 
 REQUEST = make_request(length=6_000)
-VARIANT = make_variant(MODEL, REQUEST)
+HASHED = hash_prompt(MODEL, REQUEST)
 # Fetching the prompt from a peer takes about 600 ms.
 PEERS = (
     TierCost(Tier.RAM, latency_ms=0.1, bytes_per_ms=1e7),
@@ -45,11 +45,11 @@ def fleet_with(tokens: int, **changes: Any) -> Fleet:
 
 
 def prefix_in(fleet: Fleet, avoid: Sequence[str] = ()) -> int:
-    return device_prefix(REQUEST, VARIANT, fleet, now_ms=0.0, avoid=avoid)
+    return device_prefix(REQUEST, HASHED, fleet, now_ms=0.0, avoid=avoid)
 
 
 def fast_plan(fleet: Fleet) -> Plan | None:
-    return plan_on_device(REQUEST, [VARIANT], [prefix_in(fleet)], fleet, now_ms=0.0)
+    return plan_on_device(REQUEST, [HASHED], [prefix_in(fleet)], fleet, now_ms=0.0)
 
 
 @pytest.mark.parametrize(("tokens", "found"), [(2_816, 0), (3_072, 3_072), (5_200, 5_200), (5_984, 5_984)])
@@ -60,7 +60,7 @@ def test_a_device_prefix_may_end_inside_a_chunk_and_must_cover_half_of_the_promp
 @pytest.mark.parametrize("length", [2, 17, 40, 300])
 def test_a_short_uncached_prompt_has_no_device_prefix(length: int) -> None:
     request = make_request(length)
-    assert not device_prefix(request, make_variant(MODEL, request), fleet_of(heartbeat("w")), now_ms=0.0)
+    assert not device_prefix(request, hash_prompt(MODEL, request), fleet_of(heartbeat("w")), now_ms=0.0)
 
 
 def test_only_the_pages_of_a_usable_worker_count() -> None:
@@ -78,7 +78,7 @@ def test_a_busy_holder_keeps_the_fast_path_until_a_move_could_win(queue_ms: floa
 
 @pytest.mark.parametrize(("tokens", "is_new"), [(4_352, False), (4_608, True), (5_984, True)])
 def test_a_short_rest_counts_as_new(tokens: int, is_new: bool) -> None:
-    assert rest_is_new(REQUEST, VARIANT, fleet_with(tokens), tokens) is is_new
+    assert rest_is_new(REQUEST, HASHED, fleet_with(tokens), tokens) is is_new
 
 
 def test_a_rest_that_was_offered_to_another_worker_is_not_new() -> None:
@@ -86,14 +86,14 @@ def test_a_rest_that_was_offered_to_another_worker_is_not_new() -> None:
     plan = plan_for(fleet, make_request(length=5_700, name="earlier"), avoid=["holder"])
     fleet.account(LoadAssumed(AssignmentId("earlier", attempt=1), best_of(plan), plan.prompt), now_ms=0.0)
     observe(fleet, heartbeat("other", epoch=2))
-    assert not rest_is_new(REQUEST, VARIANT, fleet, device_tokens=5_200)
+    assert not rest_is_new(REQUEST, HASHED, fleet, device_tokens=5_200)
 
 
 def test_the_plan_offers_only_the_holder_and_reads_no_older_chunk_from_the_tiers() -> None:
     fleet = fleet_with(tokens=5_200)
     with patch.object(fleet.tier_index, "find", wraps=fleet.tier_index.find) as find:
         plan = fast_plan(fleet)
-    assert {call.args[0] for call in find.call_args_list}.isdisjoint(chunk.hash for chunk in VARIANT.chain.chunks[:20])
+    assert {call.args[0] for call in find.call_args_list}.isdisjoint(chunk.hash for chunk in HASHED.chain.chunks[:20])
     full = plan_for(fleet, REQUEST)
     assert plan is not None and plan == replace(full, ranked=full.ranked[:1], pruned=plan.pruned, is_fast_path=True)
 

@@ -20,7 +20,7 @@ from segue.protocol.messages import (
 )
 from segue_router.routing.feedback import LoadAssumed, LoadReleased
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import make_variant
+from segue_router.routing.match import hash_prompt
 from segue_router.routing.planner import plan_request
 from tests.services.router.routing import support
 from tests.services.router.routing.support import best_of, fleet_of, heartbeat, held_objects, make_request
@@ -51,20 +51,20 @@ def worker(name: str = "w", *, s3: float, peer: float = 1.0, active: int = 0, **
 
 
 def draining_holder(*requests: GenerationRequest) -> Heartbeat:
-    chunks = [chunk for request in requests for chunk in make_variant(MODEL, request).chain.chunks]
+    chunks = [chunk for request in requests for chunk in hash_prompt(MODEL, request).chain.chunks]
     return worker("holder", s3=2.0, draining=True, held=(held_objects(Tier.RAM, GROUP, *chunks),))
 
 
 def route(fleet: Fleet, request: GenerationRequest = REQUEST, *, in_s3: bool = True) -> Candidate:
     """Plan a request, and account for its best candidate as offered."""
-    variant = make_variant(MODEL, request)
+    prompt = hash_prompt(MODEL, request)
     if in_s3:
         receipts = (Receipt(GROUP.name, "b", "k", size=0, content_id="c"),)
         chunks = (
-            Chunk(node.hash, node.parent, node.start, node.end, receipts=receipts) for node in variant.chain.chunks
+            Chunk(node.hash, node.parent, node.start, node.end, receipts=receipts) for node in prompt.chain.chunks
         )
-        variant = replace(variant, entries=tuple(map(ChunkEntry, chunks)))
-    plan = plan_request(request, [variant], fleet, now_ms=0.0)
+        prompt = replace(prompt, entries=tuple(map(ChunkEntry, chunks)))
+    plan = plan_request(request, [prompt], fleet, now_ms=0.0)
     fleet.account(LoadAssumed(AssignmentId(request.request_id, attempt=1), best_of(plan), plan.prompt), now_ms=0.0)
     return best_of(plan)
 

@@ -9,7 +9,7 @@ from segue.protocol.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, R
 from segue.protocol.messages import Resident, Tier, TierCost
 from segue_router.routing.fast_path import plan_on_device
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import Variant, make_variant, match_prefix
+from segue_router.routing.match import HashedPrompt, hash_prompt, match_prefix
 from segue_router.routing.planner import plan_request
 from tests.services.router.routing.support import (
     MODEL,
@@ -18,17 +18,17 @@ from tests.services.router.routing.support import (
     heartbeat,
     held_objects,
     make_request,
-    stored_variant,
+    stored_prompt,
 )
 
 FULL = LayerGroup("full-raw-p400-b4000", (), window=0, page_tokens=400, page_bytes=4_000)
 STATE = LayerGroup("state-raw-p400-b30000", (), window=1, page_tokens=400, page_bytes=30_000)
 HYBRID = Model(MODEL.fingerprint, (FULL, STATE), chunk_tokens=400)
 REQUEST = make_request(length=1_700)
-UNSTORED = make_variant(HYBRID, REQUEST)
+UNSTORED = hash_prompt(HYBRID, REQUEST)
 
 
-def stored(*states: int, sparse: LayerGroup = STATE) -> Variant:
+def stored(*states: int, sparse: LayerGroup = STATE) -> HashedPrompt:
     """Return the prompt with all its chunks in the object store, and with states at the given positions."""
     entries = []
     for node in UNSTORED.chain.chunks:
@@ -60,11 +60,11 @@ def test_chunks_without_a_state_are_shared_but_not_reused() -> None:
 def test_a_restore_ends_only_where_every_chunk_of_its_window_is_stored() -> None:
     window = LayerGroup("w800-raw-p400-b30000", (), window=800, page_tokens=400, page_bytes=30_000)
     model = Model(MODEL.fingerprint, (FULL, window), chunk_tokens=400)
-    variant = replace(stored(400, 800, 1_600, sparse=window), model=model)
-    best = plan_request(REQUEST, [variant], fleet_with(), now_ms=0.0).ranked[0]
+    prompt = replace(stored(400, 800, 1_600, sparse=window), model=model)
+    best = plan_request(REQUEST, [prompt], fleet_with(), now_ms=0.0).ranked[0]
     assert (best.candidate.cached_tokens, best.candidate.cached_bytes) == (800, 2 * 4_000 + 2 * 30_000)
-    assert (best.shared_tokens, match_prefix(REQUEST, variant, fleet_with()).stored_tokens) == (1_600, 800)
-    assert model.restorable(variant.entries) == 2
+    assert (best.shared_tokens, match_prefix(REQUEST, prompt, fleet_with()).stored_tokens) == (1_600, 800)
+    assert model.restorable(prompt.entries) == 2
 
 
 def test_ram_counts_up_to_its_last_state() -> None:
@@ -85,7 +85,7 @@ def test_the_fast_path_keeps_the_shared_prefix() -> None:
 
 
 def test_a_model_without_state_has_no_shared_prefix() -> None:
-    best = plan_request(REQUEST, [stored_variant(REQUEST)], fleet_with(), now_ms=0.0).ranked[0]
+    best = plan_request(REQUEST, [stored_prompt(REQUEST)], fleet_with(), now_ms=0.0).ranked[0]
     assert (best.candidate.tier, best.shared_tokens) == (Tier.OBJECT, 0)
 
 
@@ -95,7 +95,7 @@ def test_a_tail_is_matched_where_another_model_would_end_a_chunk() -> None:
         (LayerGroup("full-raw-p48-b96", (), window=0, page_tokens=48, page_bytes=96),),
         chunk_tokens=288,
     )
-    variant = make_variant(model, REQUEST)
-    nodes = plan(variant.chain.base, REQUEST.tokens[:768], model.chunking).nodes
+    prompt = hash_prompt(model, REQUEST)
+    nodes = plan(prompt.chain.base, REQUEST.tokens[:768], model.chunking).nodes
     fleet = fleet_with(*(Resident(node.hash, node.end, Tier.GPU, model.fingerprint) for node in nodes))
-    assert best_of(plan_request(REQUEST, [variant], fleet, now_ms=0.0)).cached_tokens == 768
+    assert best_of(plan_request(REQUEST, [prompt], fleet, now_ms=0.0)).cached_tokens == 768

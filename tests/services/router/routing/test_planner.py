@@ -10,7 +10,7 @@ import pytest
 from segue.continuation import chain as chains
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.protocol.messages import Load, PrefillCost, Resident, Tier
-from segue_router.routing.match import make_variant
+from segue_router.routing.match import hash_prompt
 from segue_router.routing.planner import plan_request
 from tests.services.router.routing.support import (
     MODEL,
@@ -54,7 +54,7 @@ def test_one_cached_page_attracts_a_request_in_a_large_fast_fleet() -> None:
 def test_all_variants_of_a_model_compete() -> None:
     other = replace(MODEL, fingerprint="ef" * 32)
     fleet = fleet_of(heartbeat("busy", load=Load(queue_ms=500.0)), heartbeat("idle", models=(other.fingerprint,)))
-    plan = plan_request(REQUEST, [make_variant(model, REQUEST) for model in (MODEL, other)], fleet, now_ms=0.0)
+    plan = plan_request(REQUEST, [hash_prompt(model, REQUEST) for model in (MODEL, other)], fleet, now_ms=0.0)
     assert [option.candidate.fingerprint for option in plan.ranked] == [other.fingerprint, MODEL.fingerprint]
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from segue.protocol.catalog_facts import LayerGroup, Replica
 from segue.protocol.messages import RankedCandidate, Tier, TierCost
-from segue_router.routing.match import make_variant
+from segue_router.routing.match import hash_prompt
 from tests.services.router.routing.support import (
     FULL,
     MODEL,
@@ -18,11 +18,11 @@ from tests.services.router.routing.support import (
     held_objects,
     make_request,
     pruned_counts,
-    stored_variant,
+    stored_prompt,
 )
 
 REQUEST = make_request(length=1_100)
-UNSTORED = make_variant(MODEL, REQUEST)
+UNSTORED = hash_prompt(MODEL, REQUEST)
 CHUNKS = UNSTORED.chain.chunks
 TIERS = (
     TierCost(Tier.GPU, latency_ms=0.1, bytes_per_ms=1e7),
@@ -35,12 +35,12 @@ TIERS = (
 def candidates_with_ram(*groups: LayerGroup) -> dict[tuple[str, Tier], RankedCandidate]:
     """Plan a stored prompt of which the worker "holder" has these groups in RAM."""
     holder = heartbeat("holder", tiers=TIERS, held=tuple(held_objects(Tier.RAM, group, *CHUNKS) for group in groups))
-    plan = Case(REQUEST, stored_variant(REQUEST), [holder, heartbeat("other", tiers=TIERS)]).plan()
+    plan = Case(REQUEST, stored_prompt(REQUEST), [holder, heartbeat("other", tiers=TIERS)]).plan()
     return {(option.candidate.worker, option.candidate.tier): option for option in plan.ranked}
 
 
 def test_a_stored_tail_extends_the_restore() -> None:
-    plan = Case(REQUEST, stored_variant(REQUEST, tail=True), [heartbeat("w")]).plan()
+    plan = Case(REQUEST, stored_prompt(REQUEST, tail=True), [heartbeat("w")]).plan()
     best = best_of(plan)
     # Four chunks of 256 tokens, and a tail of four pages of 16.
     assert (best.tier, best.cached_tokens, best.compute_tokens) == (Tier.OBJECT, 1_088, 12)
@@ -49,21 +49,21 @@ def test_a_stored_tail_extends_the_restore() -> None:
 
 def test_nothing_is_restored_below_the_break_even_length() -> None:
     worker = heartbeat("w", tiers=(TierCost(Tier.OBJECT, latency_ms=2_000.0, bytes_per_ms=1e6),))
-    plan = Case(REQUEST, stored_variant(REQUEST, tail=True), [worker]).plan()
+    plan = Case(REQUEST, stored_prompt(REQUEST, tail=True), [worker]).plan()
     assert [option.candidate.tier for option in plan.ranked] == [Tier.NONE]
     assert pruned_counts(plan) == {"break-even": 5}  # A restore could have ended at four chunks or the tail.
 
 
 def test_a_gpu_hit_has_a_full_restore_as_its_fallback() -> None:
     worker = heartbeat("w", resident=cached_chunks(REQUEST, Tier.GPU, Tier.SSD))
-    plan = Case(REQUEST, stored_variant(REQUEST), [worker]).plan()
+    plan = Case(REQUEST, stored_prompt(REQUEST), [worker]).plan()
     assert [option.candidate.tier for option in plan.ranked] == [Tier.GPU, Tier.SSD, Tier.NONE]
     assert plan.ranked[1].chain[0].chunk.start == 0
 
 
 def test_a_restore_starts_after_the_prefix_in_gpu_pages() -> None:
     worker = heartbeat("w", resident=cached_chunks(REQUEST, Tier.GPU, count=2))
-    plan = Case(REQUEST, stored_variant(REQUEST), [worker]).plan()
+    plan = Case(REQUEST, stored_prompt(REQUEST), [worker]).plan()
     assert [entry.chunk.start for entry in plan.ranked[0].chain] == [512, 768]
 
 
@@ -91,10 +91,10 @@ def test_a_draining_peer_serves_its_ssd_and_its_longest_tail_without_the_catalog
 
 
 def test_chunks_on_a_worker_lead_past_a_tail_in_the_catalog() -> None:
-    shorter = stored_variant(make_request(length=600), tail=True)
-    variant = replace(UNSTORED, entries=shorter.entries, tail=shorter.tail)
+    shorter = stored_prompt(make_request(length=600), tail=True)
+    prompt = replace(UNSTORED, entries=shorter.entries, tail=shorter.tail)
     worker = heartbeat("w", tiers=TIERS, resident=cached_chunks(REQUEST, Tier.RAM)[2:])
-    assert best_of(Case(REQUEST, variant, [worker]).plan()).cached_tokens == 1_024
+    assert best_of(Case(REQUEST, prompt, [worker]).plan()).cached_tokens == 1_024
 
 
 def test_an_offer_names_a_few_holders_that_differ_between_requests() -> None:
@@ -119,6 +119,6 @@ def test_a_group_missing_from_ram_is_read_from_a_farther_tier() -> None:
 
 def test_an_offer_leaves_no_gap_when_every_group_has_a_window() -> None:
     """A worker declines an offer whose chain starts beyond its cached prefix."""
-    variant = replace(stored_variant(REQUEST), model=replace(MODEL, groups=(WINDOW,)))
-    plan = Case(REQUEST, variant, [heartbeat("w")]).plan()
+    prompt = replace(stored_prompt(REQUEST), model=replace(MODEL, groups=(WINDOW,)))
+    plan = Case(REQUEST, prompt, [heartbeat("w")]).plan()
     assert [entry.chunk.start for entry in plan.ranked[0].chain] == [0, 256, 512, 768]

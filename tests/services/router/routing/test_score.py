@@ -57,15 +57,15 @@ class BruteForce:
         prefill = worker.prefill[1 if self.length > 512 else 0]
         self.rate = prefill.ms_per_token + step_ms * ((self.length - 1) // 512) / self.length
         self.queue_ms = max(worker.load.queue_ms, step_ms / 2)
-        variant = case.variant
+        prompt = case.prompt
         unlisted = [
             ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end))
-            for chunk in variant.chain.chunks[len(variant.entries) :]
+            for chunk in prompt.chain.chunks[len(prompt.entries) :]
         ]
-        tail = variant.chain.tail
+        tail = prompt.chain.tail
         if tail is not None:
-            unlisted.append(variant.tail or ChunkEntry(Chunk(tail.hash, tail.parent, tail.start, tail.end)))
-        self.entries = [*variant.entries, *unlisted]
+            unlisted.append(prompt.tail or ChunkEntry(Chunk(tail.hash, tail.parent, tail.start, tail.end)))
+        self.entries = [*prompt.entries, *unlisted]
 
     def best_ms(self) -> float:
         gpu_tokens = max((entry.end for entry in self.worker.resident if entry.tier is Tier.GPU), default=0)

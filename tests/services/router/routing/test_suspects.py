@@ -9,7 +9,7 @@ import pytest
 from segue.protocol.messages import Load, Pages
 from segue_router.routing.discovery import WorkerRemoved
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import make_variant
+from segue_router.routing.match import hash_prompt
 from segue_router.routing.plan import ObstacleKind, Plan
 from segue_router.routing.steps import plan_steps
 from segue_router.routing.suspects import WAIT_AFTER_CRASH_MS, WAIT_AFTER_START_MS, Suspect
@@ -24,10 +24,10 @@ FULL = Load(pages=Pages(total=1_000, free=0), queue_full=True)
 
 def plan_suspect(fleet: Fleet, *, may_wait: bool = True, reserve_if_declined: bool = False) -> Plan:
     request = replace(REQUEST, preferred_worker="old")
-    variants = [make_variant(MODEL, request)]
+    prompts = [hash_prompt(MODEL, request)]
     suspect = Suspect(CRASHED_AT_MS, may_wait)
     *_, plan = plan_steps(
-        request, variants, fleet, lambda: NOW_MS, reserve_if_declined=reserve_if_declined, suspect=suspect
+        request, prompts, fleet, lambda: NOW_MS, reserve_if_declined=reserve_if_declined, suspect=suspect
     )
     assert isinstance(plan, Plan)
     return plan

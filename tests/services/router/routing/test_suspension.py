@@ -11,7 +11,7 @@ from segue.protocol.messages import AssignmentId, Candidate, GenerationRequest, 
 from segue_router.routing.discovery import WorkerRemoved
 from segue_router.routing.feedback import AttemptJudged, LoadAssumed, LoadReleased
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import make_variant
+from segue_router.routing.match import hash_prompt
 from segue_router.routing.plan import ObstacleKind
 from segue_router.routing.planner import with_starvation_reservation
 from segue_router.routing.suspension import FIRST_BACKOFF_MS, MIN_FAILURES, PROBE_FALLBACK_MS, SHARED_MS
@@ -120,7 +120,7 @@ def test_a_suspended_worker_makes_no_starvation_reservation() -> None:
     site.fail("w1")
     observe(site.fleet, heartbeat("w0", load=Load(queue_full=True)))
     plan = with_starvation_reservation(
-        plan_for(site.fleet, REQUEST), REQUEST, [make_variant(MODEL, REQUEST)], site.fleet, now_ms=0.0
+        plan_for(site.fleet, REQUEST), REQUEST, [hash_prompt(MODEL, REQUEST)], site.fleet, now_ms=0.0
     )
     assert plan.reserve_on == "w0"
 

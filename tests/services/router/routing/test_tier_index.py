@@ -51,6 +51,6 @@ def test_a_forgotten_worker_is_swept_out_over_several_heartbeats() -> None:
     index.forget("a")
     records = []
     for sequence in range(8):
-        records.append(sum(map(len, index._buckets.values())))
+        records.append(sum(map(len, index._shards.values())))
         index.apply(Heartbeat("b", epoch=1, sequence=sequence))
     assert 20_000 == records[0] > records[1] > records[2] > records[-1] == 10_000

@@ -17,7 +17,7 @@ from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.protocol.messages import AssignmentId, Gone, Tier
 from segue.token_ids import TokenIds
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import make_variant, match_prefix
+from segue_router.routing.match import hash_prompt, match_prefix
 from segue_worker.paging.admission import AllocationRequest
 from segue_worker.paging.pool import PagePool
 from segue_worker.paging.sequence import Namespace
@@ -57,7 +57,7 @@ def run(requests: Sequence[TraceRequest], pages: int) -> Iterator[Step]:
     for number, (traced, tokens) in enumerate(zip(requests, prompts(requests), strict=True)):
         request = replace(make_request(1), tokens=tokens)
         assignment = AssignmentId(str(number), 1)
-        matched = match_prefix(request, make_variant(MODEL, request), fleet).gpu_tokens("w")
+        matched = match_prefix(request, hash_prompt(MODEL, request), fleet).gpu_tokens("w")
         pool.reserve(assignment, AllocationRequest(NAMESPACE, tokens, traced.output_tokens + 1), number)
         cached = pool.begin(assignment).start
         pool.computed(assignment, len(tokens) + traced.output_tokens)

@@ -13,7 +13,7 @@ from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.protocol.messages import Candidate, PrefillCost, Tier
 from segue_router.routing.fast_path import device_prefix
 from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import make_variant
+from segue_router.routing.match import hash_prompt
 from segue_router.routing.planner import plan_request
 from segue_worker.paging import advertised
 from segue_worker.paging.sequence import Namespace
@@ -45,7 +45,7 @@ class Worker:
 
     def routed(self, prompt: tuple[int, ...], salt: str = SALT) -> Candidate:
         request = replace(make_request(len(prompt), name=f"r{len(prompt)}"), tokens=prompt, tenant_salt=salt)
-        return plan_request(request, [make_variant(MODEL, request)], self.fleet(), 0.0).ranked[0].candidate
+        return plan_request(request, [hash_prompt(MODEL, request)], self.fleet(), 0.0).ranked[0].candidate
 
 
 @pytest.mark.slow
@@ -118,9 +118,9 @@ def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:
     worker = Worker()
     request = make_request(208)
     worker.generate(ids(20) + ids(100, first=5_000))
-    assert not device_prefix(request, make_variant(MODEL, request), worker.fleet(), 0.0)
+    assert not device_prefix(request, hash_prompt(MODEL, request), worker.fleet(), 0.0)
     worker.generate(request.tokens)
-    assert device_prefix(request, make_variant(MODEL, request), worker.fleet(), 0.0)
+    assert device_prefix(request, hash_prompt(MODEL, request), worker.fleet(), 0.0)
 
 
 @pytest.mark.slow
