@@ -1,7 +1,6 @@
 """Bounds on the memory and CPU time that requests may use (the service's README.md, "Limits").
 
-- Memory that a request keeps is counted in its `Reservation`, against one `Budget` for the whole ingress. This is the
-  ingress's own memory, and has nothing to do with a worker's reservation of KV cache.
+- Memory that a request keeps is counted in its `MemoryReservation`, against one `Budget` for the whole ingress.
 - Scratch memory is bounded by running large steps, such as parsing a body, one at a time. `offload` runs them on a
   single thread, which the code calls the prompt thread.
 - `PromptMeter` stops tokenizing as soon as a prompt is too long.
@@ -57,7 +56,7 @@ async def offload(step: Callable[[], T], *, inline: bool = False) -> T:
         return await run_to_completion(running)
 
 
-class Reservation:
+class MemoryReservation:
     """One request's part of the memory budget, in bytes.
 
     A request may grow only while all requests of its tenant together stay within a limit. The limit depends on the
@@ -150,14 +149,14 @@ class PromptMeter:
 
     max_context: int
     param: str  # The request field to name in an error, such as "messages".
-    memory: Reservation
+    memory: MemoryReservation
     tokens: int = 0
 
     def add(self, tokens: int) -> None:
         """Count more tokens and reserve their memory.
 
         Raises:
-            ApiError: 400 if the prompt exceeds the context; otherwise as `Reservation.add`.
+            ApiError: 400 if the prompt exceeds the context; otherwise as `MemoryReservation.add`.
         """
         self.tokens += tokens
         check_context(self.tokens, self.max_context, self.param)

@@ -19,7 +19,7 @@ from segue.token_ids import TokenIds
 from segue_ingress.errors import ApiError
 from segue_ingress.http import server as http_server
 from segue_ingress.http.json_limits import MAX_NODES, measure_json
-from segue_ingress.limits import PromptMeter, Reservation
+from segue_ingress.limits import MemoryReservation, PromptMeter
 from segue_ingress.openai.chat_fields import ChatBody
 from segue_ingress.openai.completions import CompletionBody
 from segue_ingress.sharing import Budget
@@ -121,7 +121,7 @@ async def test_pieces_give_the_ids_of_the_whole_text(family: str, monkeypatch: p
 
 
 async def test_tokenizing_stops_at_the_context(folder: Path) -> None:
-    meter = PromptMeter(max_context=4_096, param="prompt", memory=Reservation(Budget(capacity=1 << 30)))
+    meter = PromptMeter(max_context=4_096, param="prompt", memory=MemoryReservation(Budget(capacity=1 << 30)))
     with pytest.raises(ApiError, match="context length is 4096"):
         await load_model(folder).encode("a " * 1_000_000, meter)
     assert meter.tokens < 20_000

@@ -16,7 +16,7 @@ from segue.tunnel import ChannelFullError, Tunnel
 from segue_ingress.errors import ApiError
 from segue_ingress.grammars.compiler import GrammarCompiler
 from segue_ingress.http.json_limits import measure_json
-from segue_ingress.limits import PIPELINED_STEPS, Reservation, offload
+from segue_ingress.limits import PIPELINED_STEPS, MemoryReservation, offload
 from segue_ingress.sharing import Budget, FairSemaphore
 from tests.services.ingress.support.fakes import generates, stalls_after
 from tests.services.ingress.support.harness import running
@@ -110,7 +110,7 @@ async def test_the_only_tenant_gets_every_slot_and_then_a_readable_refusal(folde
 
 @pytest.mark.parametrize("shared", [False, True])
 def test_sharing_does_not_shrink_the_largest_request(shared: bool) -> None:
-    memory = Reservation(Budget(capacity=192 << 20, is_shared=lambda: shared))
+    memory = MemoryReservation(Budget(capacity=192 << 20, is_shared=lambda: shared))
     memory.add(144 << 20, uploading=True)  # Three quarters of the budget.
     with pytest.raises(ApiError) as error:
         memory.add(1)

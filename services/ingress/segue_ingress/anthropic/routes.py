@@ -40,7 +40,7 @@ async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | 
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.read_json(MessagesBody)
     images = await take_images(api, exchange, tenant, body.model)
-    request = await exchange.offload(partial(_to_request, body))
+    request = await exchange.offload_if_large(partial(_to_request, body))
     generation = await prepare(api, exchange, tenant, request, images)
     reply = Reply(exchange.request_id.replace("req-", "msg_"), body)
 
@@ -63,7 +63,7 @@ async def count_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
     body = await exchange.read_json(PromptBody)
     model = await api.find_model(body.model, exchange)
     await take_images(api, exchange, tenant, body.model, counting=True)
-    conversation = await exchange.offload(partial(to_conversation, body))
+    conversation = await exchange.offload_if_large(partial(to_conversation, body))
     request = InferenceRequest(model=body.model, input=conversation, constraint=_output_schema(body))
     (prompt,) = await exchange.run_while_connected(
         tokenize_input(api, exchange.memory, tenant, model, request, must_fit=False)

@@ -36,8 +36,10 @@ from llguidance import regex_to_lark
 
 from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.formats import JsonArguments, TaggedArguments
+from segue_ingress.grammars.branches import Branch, branches, extract
 from segue_ingress.grammars.lark import LarkBuilder, quote
-from segue_ingress.grammars.schemas import STRING_FORMATS, Branch, Json, branches, extract, prepare_parameters
+from segue_ingress.grammars.schemas import Json, prepare_parameters
+from segue_ingress.grammars.string_formats import STRING_FORMATS
 from segue_ingress.parsing.nesting import AFTER_MENTION, TAG_END
 from segue_ingress.parsing.value_types import parameter_types
 

@@ -37,7 +37,8 @@ from segue_ingress.conversation.formats import CallFormat
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.errors import abbreviate
 from segue_ingress.grammars.grammar import build_grammar
-from segue_ingress.grammars.schemas import Json, prepare_parameters, prepare_schema, relax
+from segue_ingress.grammars.relaxation import relax
+from segue_ingress.grammars.schemas import Json, prepare_parameters, prepare_schema
 
 MAX_GRAMMAR_BYTES = 512 << 10
 MAX_CPU_S = 1.0  # For each of the three stages in `_compile`.

@@ -1,6 +1,6 @@
 """Connection limits that uvicorn lacks. They cover the resources that a client can consume outside a request handler.
 
-`server` makes uvicorn create a `BoundedProtocol` for each connection. A handler sees only that protocol's `Connection`,
+`server.py` makes uvicorn create a `BoundedProtocol` for each connection. A handler sees only its `Connection`,
 through `connection_of`. All protocols of a server share one `ConnectionTable`, which chooses the connection to close
 when there are too many.
 
@@ -31,33 +31,34 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 _STATE_KEY = "connection"
 _STALL_TIMEOUT_S = 30.0
-_WRITE_BUFFER_BYTES = 16 << 10
+_WRITE_BUFFER_BYTES = 16 << 10  # With more unsent output than this, the client counts as behind with reading.
 _MAX_BUFFERING_CONNECTIONS = 128  # Without a request slot. Each can hold about 0.5 MiB, most of it in the kernel.
-_RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # for SO_LINGER
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER, enabled with a timeout of 0 s, makes a close send a reset.
 _MAX_HEADERS = 128
-_MAX_HEAD_BYTES = 32 << 10
-_MAX_BODY_CHUNKS = 1 << 14
+_MAX_HEAD_BYTES = 32 << 10  # The head of a request is its URL and its headers.
+_MAX_BODY_CHUNKS = 1 << 14  # In this module, a chunk is a part of a body in HTTP's chunked transfer encoding.
 
 
 class _BoundedParser(h11.Connection):
     """Refuse floods of headers or transfer-encoding chunks, each of which costs far more than its bytes."""
 
-    _chunks = 0
+    _body_chunks = 0
     keep_alive = True
     """Whether the connection stays open after the current request."""
-    takes_chunks = True
+    accepts_chunked = True
     """Whether the client understands chunked responses, which HTTP/1.0 lacks."""
-    has_backlog = False
-    """Whether pipelined requests wait in the buffer."""
+    has_pipelined_requests = False
+    """Whether the client has sent further requests, which wait in the buffer until the current one is answered."""
 
     def next_event(self) -> h11.Event | type[h11.NEED_DATA] | type[h11.PAUSED]:
         event = super().next_event()
-        self.has_backlog = event is h11.PAUSED and bool(self.trailing_data[0])
+        # h11 returns PAUSED until the current request is answered. `trailing_data[0]` has the bytes after that request.
+        self.has_pipelined_requests = event is h11.PAUSED and bool(self.trailing_data[0])
         if isinstance(event, h11.Request):
-            self._chunks = 0
+            self._body_chunks = 0
             closes = any(name == b"connection" and b"close" in value.lower() for name, value in event.headers)
-            self.takes_chunks = event.http_version >= b"1.1"
-            self.keep_alive = self.takes_chunks and not closes
+            self.accepts_chunked = event.http_version >= b"1.1"
+            self.keep_alive = self.accepts_chunked and not closes
 
             if len(event.headers) > _MAX_HEADERS:
                 raise h11.RemoteProtocolError("too many headers")
@@ -65,8 +66,8 @@ class _BoundedParser(h11.Connection):
             if len(event.target) + header_bytes > _MAX_HEAD_BYTES:
                 raise h11.RemoteProtocolError("request head too large")
         elif isinstance(event, h11.Data) and event.chunk_end:
-            self._chunks += 1
-            if self._chunks > _MAX_BODY_CHUNKS:
+            self._body_chunks += 1
+            if self._body_chunks > _MAX_BODY_CHUNKS:
                 raise h11.RemoteProtocolError("too many chunks")
         return event
 
@@ -76,10 +77,10 @@ class Connection(FlowControl):
 
     Attributes:
         tenant: The id of the tenant that last authenticated on it, or "" if none has.
-        serving: Whether its request holds one of the `max_requests` slots.
+        has_slot: Whether its request holds one of the `max_requests` slots.
         lost: Whether it is closed or evicted.
         on_lost: Called when that happens.
-        drop: Closes it at once, so that the client sees an unfinished response as an error.
+        evict: Closes it at once, so that the client sees an unfinished response as an error.
     """
 
     def __init__(
@@ -87,28 +88,28 @@ class Connection(FlowControl):
         transport: asyncio.Transport,
         parser: _BoundedParser,
         on_change: Callable[[], None],
-        drop: Callable[[], None],
+        evict: Callable[[], None],
     ) -> None:
         super().__init__(transport)
         self.tenant = ""
-        self.serving = False
+        self.has_slot = False
         self.lost = False
         self.on_lost: Callable[[], None] | None = None
-        self.drop = drop
+        self.evict = evict
         self._parser = parser
         self._on_change = on_change
 
-    def assign(self, tenant: str, *, serving: bool) -> None:
-        """Record the tenant of the current request, and whether that request holds a slot."""
+    def set_request_state(self, tenant: str, *, has_slot: bool) -> None:
+        """Record the tenant of the current request, and whether it holds a slot, in the `ConnectionTable` too."""
         self.tenant = tenant
-        self.serving = serving
+        self.has_slot = has_slot
         self._on_change()
 
     def mark_lost(self) -> None:
         self.lost = True
         # Both callbacks refer to the protocol, and that reference cycle would keep the connection's buffers alive.
         self._on_change = lambda: None
-        self.drop = lambda: None
+        self.evict = lambda: None
         if self.on_lost is not None:
             self.on_lost()
 
@@ -118,7 +119,7 @@ class Connection(FlowControl):
         This bypasses uvicorn and h11, whose states it would not change. It does nothing once the connection is closing.
         """
         if not self._transport.is_closing():
-            self._transport.write(b"%x\r\n%b\r\n" % (len(data), data) if self._parser.takes_chunks else data)
+            self._transport.write(b"%x\r\n%b\r\n" % (len(data), data) if self._parser.accepts_chunked else data)
 
     def closes_in_mid_upload(self) -> bool:
         """Return whether a response would end the connection while the client is still sending its body."""
@@ -127,9 +128,9 @@ class Connection(FlowControl):
         return uploading and not parser.keep_alive
 
     def resume_reading(self) -> None:
-        # uvicorn resumes reading for each pipelined request that it serves. Unless the backlog is served first, it
-        # could thus grow without bound.
-        if not self._parser.has_backlog:
+        # uvicorn resumes reading for each pipelined request that it serves. Unless the waiting ones are served first,
+        # their buffer could thus grow without bound.
+        if not self._parser.has_pipelined_requests:
             super().resume_reading()
 
 
@@ -142,22 +143,22 @@ class _EvictionOrder:
     """A set of connections to evict from, with a queue for each tenant. Clients without a key count as one tenant."""
 
     def __init__(self) -> None:
-        self._tenants: dict[BoundedProtocol, str] = {}
+        self._tenant_of: dict[BoundedProtocol, str] = {}
         self._by_tenant: dict[str, OrderedDict[BoundedProtocol, None]] = {}
 
     def __len__(self) -> int:
-        return len(self._tenants)
+        return len(self._tenant_of)
 
     def update(self, protocol: BoundedProtocol, *, member: bool) -> None:
         """Move a connection to the end of its tenant's queue if it is a `member`, and otherwise remove it."""
-        previous = self._tenants.pop(protocol, None)
+        previous = self._tenant_of.pop(protocol, None)
         if previous is not None:
             del self._by_tenant[previous][protocol]
             if not self._by_tenant[previous]:
                 del self._by_tenant[previous]
         if member:
             tenant = protocol.flow.tenant
-            self._tenants[protocol] = tenant
+            self._tenant_of[protocol] = tenant
             self._by_tenant.setdefault(tenant, OrderedDict())[protocol] = None
 
     def victim(self) -> BoundedProtocol:
@@ -189,8 +190,12 @@ class BoundedProtocol(H11Protocol):
     At the limit, a new connection evicts a connection without a request slot, or else a blocked connection.
     The idle timer is needed because uvicorn's starts only after a response, and any received byte cancels it.
 
-    uvicorn's base class provides `conn` (the parser), `flow`, `cycle` (the current request, if there has been any) and
-    `connections` (all protocols of the server).
+    These attributes have their names from uvicorn's base class:
+
+        conn           The HTTP parser.
+        flow           The flow control, which this class replaces with a `Connection`.
+        cycle          The current or latest request, or None before the first.
+        connections    All protocols of the server.
     """
 
     conn: _BoundedParser
@@ -209,7 +214,7 @@ class BoundedProtocol(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         transport.set_write_buffer_limits(_WRITE_BUFFER_BYTES)
-        self.flow = Connection(transport, self.conn, on_change=self._update_table, drop=self._evict)
+        self.flow = Connection(transport, self.conn, on_change=self._update_table, evict=self._evict)
         self.app_state = {_STATE_KEY: self.flow}
         self._start_idle_timer()
         if len(self.connections) > self._table.max_connections:
@@ -223,11 +228,11 @@ class BoundedProtocol(H11Protocol):
         previous_request = self.cycle
         super().data_received(data)
         # A client that trickles a head or a body must not move to the end of the eviction order.
-        if self.cycle is not previous_request or self.conn.has_backlog:
+        if self.cycle is not previous_request or self.conn.has_pipelined_requests:
             self._update_table()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._forget()
+        self._mark_lost_and_unregister()
         self._unset_keepalive_if_required()  # after a reset, uvicorn's timer would keep the buffers alive
         super().connection_lost(exc)
 
@@ -248,7 +253,7 @@ class BoundedProtocol(H11Protocol):
         self._start_idle_timer()
         super().on_response_complete()
         if not self.transport.is_closing():
-            self.flow.resume_reading()  # The last request of a backlog may have begun just now.
+            self.flow.resume_reading()  # The last pipelined request may have begun just now.
         self._update_table()
 
     def send_400_response(self, msg: str) -> None:
@@ -263,9 +268,9 @@ class BoundedProtocol(H11Protocol):
             self.transport.close()
 
     def _start_idle_timer(self) -> None:
-        self._idle_timer: asyncio.TimerHandle = self.loop.call_later(self.timeout_keep_alive, self._drop_if_idle)
+        self._idle_timer: asyncio.TimerHandle = self.loop.call_later(self.timeout_keep_alive, self._evict_if_idle)
 
-    def _drop_if_idle(self) -> None:
+    def _evict_if_idle(self) -> None:
         if self._idle:
             self._evict()
         else:
@@ -274,21 +279,23 @@ class BoundedProtocol(H11Protocol):
     def _update_table(self) -> None:
         """Put this connection at the end of each eviction order that it belongs to, and remove it from the others."""
         table = self._table
-        flow = self.flow
-        without_slot = not flow.lost and not flow.serving
+        connection = self.flow
+        without_slot = not connection.lost and not connection.has_slot
         table.without_slot.update(self, member=without_slot)
-        is_buffering = flow.write_paused or self.conn.has_backlog
+        is_buffering = connection.write_paused or self.conn.has_pipelined_requests
         table.buffering.update(self, member=without_slot and is_buffering)
-        table.blocked.update(self, member=not flow.lost and flow.serving and flow.write_paused)
-        if not flow.lost and len(table.buffering) > _MAX_BUFFERING_CONNECTIONS:
-            self.loop.call_soon(self._trim_buffering)  # Not now, because uvicorn may be in the middle of a write.
+        table.blocked.update(self, member=not connection.lost and connection.has_slot and connection.write_paused)
+        if not connection.lost and len(table.buffering) > _MAX_BUFFERING_CONNECTIONS:
+            # The eviction is deferred, because uvicorn may be in the middle of a write.
+            self.loop.call_soon(self._evict_excess_buffering)
 
-    def _trim_buffering(self) -> None:
+    def _evict_excess_buffering(self) -> None:
         while len(self._table.buffering) > _MAX_BUFFERING_CONNECTIONS:
             self._table.buffering.victim()._evict()
 
     def _evict(self) -> None:
-        self._forget()
+        """Close the connection at once, and discard its unsent output."""
+        self._mark_lost_and_unregister()
         if self.cycle is not None:
             self.cycle.disconnected = True  # The handler may run before `connection_lost` does.
         if self.transport.get_write_buffer_size():
@@ -296,7 +303,7 @@ class BoundedProtocol(H11Protocol):
                 self.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
         self.transport.abort()
 
-    def _forget(self) -> None:
+    def _mark_lost_and_unregister(self) -> None:
         self.flow.mark_lost()
         self.connections.discard(self)
         self._update_table()

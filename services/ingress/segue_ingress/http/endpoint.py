@@ -3,17 +3,17 @@
 `app` wraps each route's handler in an `Endpoint`. For each request, the endpoint creates an `Exchange` and calls the
 handler with it. The handler then takes three steps:
 
-1. It authenticates with `ApiContext.authenticate`.
+1. It authenticates with `ApiContext.authenticate`, which calls `Exchange.assign_to` and takes the slots listed below.
 2. It reads its body with `Exchange.read_json`.
 3. It returns a `JsonResponse`, or streams through `Exchange.response`.
 
 If the handler raises, the endpoint reports the error in the API's format. In any case it releases what the request
 holds:
 
-- A request slot, which is one of the ingress's `max_requests`. Meanwhile the connection is marked as `serving`, which
-  protects it from being closed in favour of a new connection.
+- A request slot, which is one of the ingress's `max_requests`. While the request holds it, its connection is
+  protected from being closed in favour of a new one.
 - A tenant slot, which is one of its tenant's `concurrent_requests`.
-- A `Reservation`, which counts the bytes that the request keeps in memory. It has nothing to do with KV cache.
+- A `MemoryReservation`, which counts the bytes that the request keeps in the ingress's memory.
 
 A `Budget` divides the request slots or the memory among tenants. `offload` runs a CPU-bound step on the prompt thread,
 a single thread whose time the tenants share.
@@ -37,20 +37,13 @@ from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError, ClientDisconnectedError, internal_error, overloaded, unavailable
 from segue_ingress.http.connection import connection_of
-from segue_ingress.http.fields import (
-    IGNORED_FIELDS_HEADER,
-    BodyT,
-    IgnoredFields,
-    ImagePart,
-    ignored_fields,
-    parse_object,
-    validate_body,
-)
+from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, BodyT, ImagePart, parse_object, validate_body
+from segue_ingress.http.ignored_fields import IgnoredFields, collect_ignored
 from segue_ingress.http.json_limits import JsonSize, count_characters, measure_json
 from segue_ingress.http.request_body import read_body
 from segue_ingress.http.request_log import RequestLog, RequestRecord
 from segue_ingress.http.responses import ResponseWriter
-from segue_ingress.limits import CURRENT_TENANT, Reservation, offload
+from segue_ingress.limits import CURRENT_TENANT, MemoryReservation, offload
 from segue_ingress.metrics import RequestMetrics
 from segue_ingress.settings import IngressSettings
 from segue_ingress.sharing import Budget, FairSemaphore, Pacer
@@ -114,7 +107,7 @@ class ErrorFormat:
     Attributes:
         body: Returns the body of an error response.
         events: Returns the events that end a stream, each named after its `type`. By default, the body is sent.
-        last_data: Sent after them, if the API closes even a failed stream with a fixed text.
+        last_data: The data of one more event after them, if the API closes even a failed stream with a fixed text.
     """
 
     body: Callable[[ApiError], Mapping[str, object]]
@@ -133,7 +126,8 @@ class Exchange:
         memory: The request's part of the ingress's memory budget.
         errors: The route's error format. A handler may replace it, if its error event depends on the stream so far.
         resources: Closed when the request ends, however it ends.
-        tenant_slot: One of those resources, which counts the request against its tenant's concurrency limit.
+        tenant_slot: One of those resources. `ApiContext.authenticate` puts the tenant slot on this stack, so a handler
+            can release that slot early by closing the stack.
         images: The images in the body. Their data counts towards `memory` until `drop_images`.
     """
 
@@ -144,27 +138,27 @@ class Exchange:
         self.record = record
         self.request = request
         self.response = ResponseWriter(request, send, self.request_id)
-        self.memory = Reservation(context.memory)
+        self.memory = MemoryReservation(context.memory)
         self.errors = errors
         self.images: list[ImagePart] = []
         self.resources = ExitStack()
         self.resources.callback(self.memory.release)
-        self.resources.callback(self.release_slot)
+        self.resources.callback(self.release_request_slot)
         self.tenant_slot = self.resources.enter_context(ExitStack())
         self._context = context
         self._connection = connection_of(request.scope)
         self._tenant = ""
-        self._has_slot = False
-        self._small_body = True
+        self._has_request_slot = False
+        self._is_body_small = True
 
     def assign_to(self, tenant: str) -> None:
         """Count the request's slot, memory, connection and time on the prompt thread as this tenant's."""
         self._tenant = tenant
         self.memory.tenant = tenant
-        self._connection.assign(tenant, serving=False)
+        self._connection.set_request_state(tenant, has_slot=False)
         CURRENT_TENANT.set(tenant)
 
-    def take_slot(self) -> None:
+    def take_request_slot(self) -> None:
         """Take one of the `max_requests` slots, or raise `ApiError` (429) if the tenant holds its share of them."""
         slots = self._context.request_slots
         if not slots.try_take(self._tenant):
@@ -173,8 +167,8 @@ class Exchange:
                 "now: retry later, or raise the setting `max_requests`.",
                 retry_after_s=1.0,
             )
-        self._has_slot = True
-        self._connection.assign(self._tenant, serving=True)
+        self._has_request_slot = True
+        self._connection.set_request_state(self._tenant, has_slot=True)
         self._context.metrics.counters.requests_in_flight = slots.reserved
 
     async def read_json(self, schema: type[BodyT]) -> BodyT:
@@ -187,20 +181,23 @@ class Exchange:
             ApiError: 400 or 413 for an unacceptable body, 408 for a slow one, 429 if no slot or memory is free.
             ClientDisconnectedError: If the client disconnects during the upload.
         """
-        self.release_slot()
+        self.release_request_slot()
+        # `read_body` adds each byte that arrives to `self.memory`.
         raw = await read_body(self.request, int(self._context.settings.max_body_bytes), self.memory)
-        self.take_slot()
+        self.take_request_slot()
 
         # Parsing can multiply a body's size, so that memory is estimated and reserved first.
-        self._small_body = len(raw) <= _INLINE_BODY_BYTES
-        size = await self.offload(lambda: measure_json(raw))
-        async with nullcontext() if self.memory.is_small else self._context.parsing.hold(self._tenant):
+        self._is_body_small = len(raw) <= _INLINE_BODY_BYTES
+        size = await self.offload_if_large(lambda: measure_json(raw))
+        parsing_permit = nullcontext() if self.memory.is_small else self._context.parsing.hold(self._tenant)
+        async with parsing_permit:
             self.memory.add(size.parsed)
-            body, ignored = await self.offload(lambda: _parse_body(schema, raw, size))
+            body, ignored = await self.offload_if_large(lambda: _parse_body(schema, raw, size))
         self.images = ignored.images
 
-        # Replace the estimate with the memory that the request keeps. Text exists in several copies (`size.kept`).
-        # Media, which can be most of an agent's request, does not: an image is kept once, and other media is dropped.
+        # Replace all that is reserved so far with the memory that the request keeps. Text counts as it was sent, and in
+        # its later copies, up to the rendered prompt (`size.kept`). Media, which can be most of an agent's request, is
+        # not copied: an image is kept once, and other media is dropped. `omitted_characters` includes the images.
         text_bytes = len(raw) - ignored.omitted_characters + size.kept(ignored.omitted_characters)
         image_bytes = sum(len(image.data) for image in self.images)
         self.memory.release()
@@ -216,7 +213,7 @@ class Exchange:
         for image in self.images:
             image.data = ""
 
-    def name_ignored(self, *paths: str) -> None:
+    def report_ignored_fields(self, *paths: str) -> None:
         """Add fields to the header of ignored fields, if they turn out to be ignored only after parsing."""
         if not paths:
             return
@@ -224,9 +221,9 @@ class Exchange:
         distinct = dict.fromkeys(path for path in (*named, *paths) if path)
         self.response.headers[IGNORED_FIELDS_HEADER] = ", ".join(distinct)
 
-    async def offload(self, step: Callable[[], T]) -> T:
+    async def offload_if_large(self, step: Callable[[], T]) -> T:
         """Run a step whose cost grows with the request body, off the event loop unless the body is small."""
-        return await offload(step, inline=self._small_body)
+        return await offload(step, inline=self._is_body_small)
 
     async def run_while_connected(self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work`, cancelling it on a disconnect or shutdown. The body must have been read already.
@@ -240,11 +237,11 @@ class Exchange:
 
         # A timeout without a deadline serves as a cancel scope, which needs no second task. `interrupt` expires it.
         def interrupt() -> None:
-            if scope.when() is None:
-                scope.reschedule(0)
+            if cancel_scope.when() is None:
+                cancel_scope.reschedule(0)
 
         try:
-            async with asyncio.timeout(None) as scope:
+            async with asyncio.timeout(None) as cancel_scope:
                 connection.on_lost = interrupt
                 context.interrupts.add(interrupt)
                 if connection.lost or context.aborted:
@@ -253,7 +250,7 @@ class Exchange:
                     connection.resume_reading()  # A large body pauses reading, and only a read detects a disconnect.
                 return await work
         except TimeoutError:
-            if not scope.expired():
+            if not cancel_scope.expired():
                 raise
             if connection.lost:
                 raise ClientDisconnectedError from None
@@ -262,11 +259,11 @@ class Exchange:
             connection.on_lost = None
             context.interrupts.discard(interrupt)
 
-    def release_slot(self) -> None:
+    def release_request_slot(self) -> None:
         """Give back the `max_requests` slot. At the limit on connections, this connection may then be evicted."""
-        if self._has_slot:
-            self._has_slot = False
-            self._connection.assign(self._tenant, serving=False)
+        if self._has_request_slot:
+            self._has_request_slot = False
+            self._connection.set_request_state(self._tenant, has_slot=False)
             self._context.request_slots.add(self._tenant, -1)
             self._context.metrics.counters.requests_in_flight = self._context.request_slots.reserved
 
@@ -276,7 +273,10 @@ Handler = Callable[[Exchange], Awaitable[JsonResponse | None]]
 
 
 class Endpoint:
-    """An ASGI application that runs one route's handler in a trace span, reports its errors and logs its end."""
+    """An ASGI application that runs one route's handler in a trace span, reports its errors and logs its end.
+
+    `logged` is False for routes such as health checks, whose requests get no log line.
+    """
 
     def __init__(
         self, context: HttpContext, route: str, handler: Handler, errors: ErrorFormat, *, logged: bool
@@ -334,7 +334,7 @@ class Endpoint:
             span.set_status(Status(StatusCode.ERROR, error.message))
         try:
             if response.streaming:
-                # Status 200 is already sent. A chat's client sees the failure also by the lack of `[DONE]`.
+                # Status 200 is already sent. The error therefore becomes the stream's last event.
                 self._context.metrics.counters.errors_after_start += 1
                 _add_error_events(response, errors, error.with_retry_hint())
                 await response.end_stream()
@@ -346,13 +346,14 @@ class Endpoint:
 
 
 def _parse_body(schema: type[BodyT], raw: bytes, size: JsonSize) -> tuple[BodyT, IgnoredFields]:
+    """Return the validated body, and the parts of it that do not reach the model as text."""
     content = parse_object(raw)
     body = validate_body(schema, content)
-    ignored = ignored_fields(body)
+    ignored = collect_ignored(body)
     if ignored.omitted_characters > len(raw) // 2:
         # The body is mostly media. Some encoders escape characters of base64, such as "\/" for "/". The extra bytes
         # are added to the media, or they would count as megabytes of text that the request keeps.
-        escape_bytes = size.text - count_characters(content)
+        escape_bytes = size.text - count_characters(content)  # All strings as they were sent, less as they were parsed.
         ignored = ignored._replace(omitted_characters=ignored.omitted_characters + escape_bytes)
     return body, ignored
 

@@ -1,27 +1,26 @@
 """Parse JSON request bodies under the rule that all APIs share (docs/api.md, "The rule for fields").
 
-- Null is the same as an omitted field. So is an empty value that an optional field does not allow.
+- Null is the same as an omitted field. So is a blank value, such as `""`, that an optional field does not allow.
 - A field that cannot change the output is declared as `Metadata` and accepted.
-- A known feature that Segue lacks is declared with `unsupported`. Empty and neutral values pass, and others get a 400.
-- If that 400 would end a conversation, the feature is declared as `Ignored` instead.
-- A field that is not declared is ignored, and `ignored_fields` names it for a response header.
-- Tools that the provider would run (hosted tools), media and unknown types in a history are replaced with an `Omitted`,
-  and named in the same way (see `omissions`).
+- A known feature that Segue lacks is declared with `unsupported`. It gets a 400, unless its value asks for nothing, as
+  `false` does, or is neutral, as `"best_of": 1` is.
+- If a client would repeat that feature in every later request, so that the 400 would end its conversation, the feature
+  is declared as `Ignored` instead. It is then named in the response header `x-segue-ignored-fields`.
+- A field that is not declared is ignored, and named in that header too.
+- So are tools that the provider would run (hosted tools), and media and unknown types in a history. The validators of
+  `omissions` replace each of these with an `Omitted`.
 
 Each API declares its bodies as subclasses of `Body`. Declare lists as `Items[T]`, and raise `invalid` or `refusal` in
-validators. `Exchange.read_json` calls `parse_object`, `validate_body` and `ignored_fields` in that order.
-`validate_body` also translates pydantic's errors into one 400 that names the field at fault.
+validators. `Exchange.read_json` calls `parse_object` and `validate_body`, and then builds the header with
+`ignored_fields.collect_ignored`.
 """
 
 from __future__ import annotations
 
 import codecs
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
-from itertools import islice
-from typing import Annotated, Any, NamedTuple, TypeVar
-from urllib.parse import quote
+from typing import Annotated, Any, TypeVar
 
 from pydantic import (
     BaseModel,
@@ -34,24 +33,24 @@ from pydantic import (
     model_validator,
 )
 from pydantic.fields import FieldInfo
-from pydantic_core import ErrorDetails, PydanticCustomError
+from pydantic_core import PydanticCustomError
 
 from segue.images import Image
 from segue_ingress.conversation.json_text import parse_json
-from segue_ingress.errors import ApiError, abbreviate, bad_request
+from segue_ingress.errors import abbreviate, bad_request
+from segue_ingress.http.validation_errors import to_api_error
 
 T = TypeVar("T")
 BodyT = TypeVar("BodyT", bound="Body")
 
 IGNORED_FIELDS_HEADER = "x-segue-ignored-fields"
-_MAX_IGNORED_FIELDS = 20  # Proxies limit a response's headers to a few KiB.
-_MAX_IGNORED_FIELD_CHARACTERS = 80
 _BLANKS: tuple[object, ...] = (None, "", [], {}, [""])
 MEDIA_NOTE = "[An image or file was left out here, because this model cannot read it.]"
 
 Items = Annotated[list[T], Field(fail_fast=True)]
 """A list whose validation stops at the first bad item. Otherwise pydantic builds an error for each of them."""
 Metadata = Annotated[Any, Field(description="Accepted, and without effect on the output.")]
+"""The type of a field that accepts any value, and is never read."""
 
 
 class Body(BaseModel):
@@ -81,18 +80,18 @@ class Body(BaseModel):
 
 
 @cache
-def _means_omitted(field: FieldInfo, blank: int) -> bool:
-    """Return whether the value `_BLANKS[blank]` counts as leaving the field out.
+def _means_omitted(field: FieldInfo, blank_index: int) -> bool:
+    """Return whether the value `_BLANKS[blank_index]` counts as leaving the field out.
 
     Null always does. Another blank does if the field is optional and does not allow it, as in `"stop": ""`. A blank
     that the field allows, as in `"content": ""`, is a value like any other.
 
     The value is given by its index, because the cache cannot hash lists and dictionaries.
     """
-    if _BLANKS[blank] is None:
+    if _BLANKS[blank_index] is None:
         return True
     try:
-        TypeAdapter(field.rebuild_annotation()).validate_python(_BLANKS[blank])
+        TypeAdapter(field.rebuild_annotation()).validate_python(_BLANKS[blank_index])
     except ValidationError:
         return not field.is_required()
     return False
@@ -103,7 +102,7 @@ class Omitted:
     """The placeholder in a parsed body for an object that the model does not see, such as a hosted tool or a file.
 
     Attributes:
-        type: The object's `type`, such as `web_search` or `input_image`.
+        type: The object's `type`, such as `web_search` or `input_image`. It is empty for an `Ignored` field's value.
         name: The name of a tool, if it has one.
         characters: The length of the strings that were dropped, such as an image in base64.
     """
@@ -114,7 +113,7 @@ class Omitted:
 
     @property
     def text(self) -> str:
-        """The replacement of a content part."""
+        """The note that the model gets if the object was a part of a message's content."""
         return MEDIA_NOTE
 
 
@@ -123,12 +122,14 @@ class ImagePart(Omitted):
     """An image from a user or a tool. It stays omitted unless `inference.image_intake` can show it to the model.
 
     Attributes:
-        data: Its URL or its base64 text, or the file once that has been read, for as long as the request keeps it.
+        data: Its URL or its base64 text, and later the file's bytes. It is empty if the request has no data for the
+            image, or has dropped the data to save memory.
         shown: The image, or the text note that the model gets in its place.
-        path: Its name in the header of ignored fields.
-        options: The names of the options for the model's processor that came with it, which are ignored.
-        is_new: Whether it is in the user's new message.
-        param: Its path in the body, if leaving it out is an error (`omissions.check_new_message`).
+        path: Its name in the header of ignored fields, in case it is left out. `collect_ignored` sets it.
+        options: The names of the options that came with it, such as `max_pixels`. They are ignored.
+        is_new: Whether it is in the user's new message, which the assistant has not answered yet.
+        param: Set together with `is_new`, to a path such as `messages[2].content[0]`. Leaving the image out is then
+            a 400 that names this path.
     """
 
     data: str | bytes = ""
@@ -149,26 +150,28 @@ def refusal(reason: str, field: str = "") -> PydanticCustomError:
     return PydanticCustomError("unsupported", "{reason}", {"field": field, "reason": reason})
 
 
-def _is_empty(value: object) -> bool:
+def _asks_for_nothing(value: object) -> bool:
     """Whether a value asks for nothing, as `""`, `[]`, 0 and `{"enabled": false}` do."""
-    return all(map(_is_empty, value.values())) if isinstance(value, dict) else not value
+    return all(map(_asks_for_nothing, value.values())) if isinstance(value, dict) else not value
 
 
 Ignored = Annotated[
     Any,
-    BeforeValidator(lambda value: None if _is_empty(value) else Omitted(type="", name=None, characters=0)),
+    BeforeValidator(lambda value: None if _asks_for_nothing(value) else Omitted(type="", name=None, characters=0)),
     Field(description="Ignored, and named in a response header unless it is empty."),
 ]
+"""The type of a field whose value becomes None if it asks for nothing, and otherwise an `Omitted`."""
 
 
 def unsupported(reason: str, *neutral: object) -> BeforeValidator:
     """Refuse a value that is neither empty nor `neutral`: `best_of: Annotated[Any, unsupported("why", 1)] = None`."""
 
     def check(value: object) -> object:
-        if not _is_empty(value) and value not in neutral:
+        if not _asks_for_nothing(value) and value not in neutral:
             raise refusal(f"{reason}; leave it out")
         return value
 
+    # The OpenAPI document lists the accepted values and the reason.
     documented = WithJsonSchema({"enum": [None, *neutral], "description": f"Not supported: {reason}."})
     return BeforeValidator(check, json_schema_input_type=Annotated[Any, documented])
 
@@ -205,121 +208,4 @@ def validate_body(schema: type[BodyT], content: dict[str, Any]) -> BodyT:
     try:
         return schema.model_validate(content)
     except ValidationError as error:
-        raise _to_api_error(error, content) from None
-
-
-class IgnoredFields(NamedTuple):
-    """The parts of a body that do not reach the model as text.
-
-    Attributes:
-        header: The paths of unknown fields and omitted objects, such as `colour, tools[].web_search`.
-        omitted_characters: The length of the strings in omitted objects and images.
-        images: The images. They are not in the header, because the model may yet see them.
-    """
-
-    header: str
-    omitted_characters: int
-    images: list[ImagePart]
-
-
-def ignored_fields(body: Body) -> IgnoredFields:
-    """Collect the unknown fields, omitted objects and images at any depth of a validated body."""
-    ignored = list(_ignored(body, prefix=""))
-    paths = dict.fromkeys(path for path, item in ignored if not isinstance(item, ImagePart))
-    names = []
-    for path in islice(paths, _MAX_IGNORED_FIELDS):
-        name = quote(path, safe="[]")[:_MAX_IGNORED_FIELD_CHARACTERS]
-        names.append(name or '""')
-    if len(paths) > _MAX_IGNORED_FIELDS:
-        names.append("...")
-
-    return IgnoredFields(
-        header=", ".join(names),
-        omitted_characters=sum(item.characters for _, item in ignored if item),
-        images=[item for _, item in ignored if isinstance(item, ImagePart)],
-    )
-
-
-def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, Omitted | None]]:
-    """Yield the path of everything that is ignored, with its placeholder if it is an omitted item of a list.
-
-    This also sets the `path` of each `ImagePart`, under which the image is named if it is left out later.
-    """
-    for key in body.model_extra or ():
-        yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], None
-    for name, value in vars(body).items():
-        # Most values are empty or strings, and checking for a pydantic class is slow.
-        if not value or type(value) is str:
-            continue
-        if isinstance(value, Body):
-            yield from _ignored(value, f"{prefix}{name}.")
-        elif isinstance(value, Omitted):
-            yield prefix + name, None
-        elif isinstance(value, list) and not isinstance(value[0], int):  # Token ids can be many.
-            for item in value:
-                if isinstance(item, Body):
-                    yield from _ignored(item, f"{prefix}{name}[].")
-                elif isinstance(item, Omitted):
-                    path = f"{prefix}{name}[].{item.type}"
-                    if isinstance(item, ImagePart):
-                        item.path = path
-                        yield from ((f"{prefix}{name}[].{option}", None) for option in item.options)
-                    yield path, item
-
-
-def _to_api_error(error: ValidationError, content: dict[str, Any]) -> ApiError:
-    """Describe the first refusal or, if there is none, the first other problem."""
-    details = error.errors(include_url=False, include_input=False)
-    # Many unions have `Omitted` as an alternative. The complaint that a value is not one would mean nothing to clients.
-    problems = [(_json_path(item, content), item) for item in details if item["type"] != "is_instance_of"]
-    for path, problem in problems:
-        if problem["type"] == "unsupported":
-            return bad_request(f"Unsupported parameter '{path}': {problem['msg']}.", path, "unsupported_parameter")
-
-    # A union has one problem per alternative. The client meant the alternative that got deepest into the value, so
-    # `messages[0].content[1].text` is reported rather than `messages[0].content`.
-    path, first = problems[0]
-    for other_path, problem in problems:
-        if other_path.startswith((f"{path}.", f"{path}[")):
-            path = other_path
-            first = problem
-    if first["type"] == "missing":
-        return bad_request(f"Missing required parameter: '{path}'.", path, "missing_required_parameter")
-
-    # Likewise, if the value has the type of some alternatives, the complaints of the others would only mislead.
-    at_path = [problem for other, problem in problems if other == path]
-    of_right_type = [problem for problem in at_path if not problem["type"].endswith("_type")]
-    reasons = sorted({_reason(problem) for problem in of_right_type or at_path})
-    return bad_request(f"Invalid '{path or 'body'}': {'; or '.join(reasons)}.", path or None, "invalid_value")
-
-
-def _reason(problem: ErrorDetails) -> str:
-    if problem["type"] == "model_type":  # pydantic's message names a class that the client does not know.
-        return "Input should be an object"
-    return problem["msg"].removeprefix("Value error, ")
-
-
-def _json_path(problem: ErrorDetails, content: object) -> str:
-    """Convert a pydantic error's location to a path such as `messages[0].content`.
-
-    Locations also contain the labels of union alternatives. These are dropped by keeping only the steps that exist in
-    `content`, plus the last step if it names a missing field.
-    """
-    path = ""
-    value = content
-    location = problem["loc"]
-    for index, step in enumerate(location):
-        is_missing_field = problem["type"] == "missing" and index == len(location) - 1
-        if isinstance(step, int) and isinstance(value, list):
-            path += f"[{step}]"
-            value = value[step] if step < len(value) else None
-        elif isinstance(step, str) and isinstance(value, dict):
-            is_union_label = step not in value and not is_missing_field
-            if not is_union_label:
-                path += f".{abbreviate(step)}"
-                value = value.get(step)
-
-    field = problem.get("ctx", {}).get("field")  # Set by `invalid` and `refusal`.
-    if field:
-        path += f".{field}"
-    return path.removeprefix(".")
+        raise to_api_error(error, content) from None

@@ -4,7 +4,7 @@ Agents offer hosted tools by default. These are tools that the API's provider ru
 repeat their history in every later request, so a 400 for one old attachment would recur forever.
 
 The APIs' bodies therefore use this module's validators. They put an `Omitted` in the place of a hosted tool, of media
-and of any unknown type in a history, and `fields.ignored_fields` names it in a response header. Whether the model can
+and of any unknown type in a history, and `ignored_fields` names it in a response header. Whether the model can
 see an image is known only after parsing, so an image becomes an `ImagePart`, and `leave_out` may omit it later.
 """
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from starlette.requests import Request
 
 from segue_ingress.errors import ApiError, ClientDisconnectedError, abbreviate
-from segue_ingress.limits import Reservation
+from segue_ingress.limits import MemoryReservation
 
 _UPLOAD_TIMEOUT_S = 60.0
 # Each such number of bytes extends the timeout by a second, so that 100 screenshots can cross a slow link.
@@ -17,7 +17,7 @@ _MIN_BYTES_PER_S = 256 << 10
 _LINGER_S = 2.0  # The longest wait for the next part of a body that is being discarded.
 
 
-async def read_body(request: Request, max_bytes: int, memory: Reservation) -> bytes:
+async def read_body(request: Request, max_bytes: int, memory: MemoryReservation) -> bytes:
     """Read the whole body. Memory is reserved as bytes arrive, so a large Content-Length alone reserves nothing.
 
     Raises:

@@ -4,10 +4,15 @@
 
 A choice is one of a request's `n` answers, and a delta is a piece of its content, its reasoning or a tool call.
 `generation` feeds each batch of tokens as it arrives, and a background response replays its stored tokens in the same
-way. This module branches on the following state of its helpers:
+way.
 
-    parser.stopped            a tool call has ended the answer, because it is one too many or its end is ambiguous
-    parser.call_incomplete    the last call's JSON is unfinished, because the call was truncated or is ambiguous
+A further tool call is surplus if the request allows only one, or if the previous call's JSON is invalid. A call is
+doubtful if the parser cannot tell where it ends.
+
+This module branches on the following state of its helpers:
+
+    parser.stopped            the parser has ended the answer, at a surplus tool call or a doubtful one
+    parser.call_incomplete    the last call's JSON is unfinished, because the call was truncated or is doubtful
     parser.after_block        the text so far ends with the complete markup of a call, such as `</tool_call>`
     stop_strings.matched      the stop string that was found, or None
     thinking.closing          the tokens, such as `</think>`, that the thinking budget inserts next, if any
@@ -57,9 +62,9 @@ class ChoiceOutput:
         ids: The generated ids, up to and including the token that triggered a stop.
         logprobs: One entry for each of them, if requested.
         reasoning_tokens: The number of tokens up to the end of the reasoning.
-        ended_by_text: Whether a stop string or the parser has ended the output. The parser stops at a tool call that
-            is one too many or is ambiguous. Workers see neither, so the caller must cancel the request.
-        thinking: The use of the thinking budget, if there is one.
+        ended_by_text: Whether a stop string or the parser has ended the output. Workers notice neither, so the caller
+            must cancel the request.
+        thinking: Counts the reasoning's tokens against the budget, if there is one.
     """
 
     def __init__(
@@ -79,7 +84,7 @@ class ChoiceOutput:
         self._request = request
         self._token_bytes = token_bytes
         self._stop_ids = frozenset(stop_ids)
-        self._markers = {token: marker for marker, token in plan.marker_ids.items()}
+        self._marker_texts = {token: marker for marker, token in plan.marker_ids.items()}
         self._detokenizer = Detokenizer(token_bytes)
         self._parser = OutputParser(plan, id_seed)
         self._stop_strings = StopMatcher(request.stop, include_stop=request.include_stop_str_in_output)
@@ -88,13 +93,14 @@ class ChoiceOutput:
         self._reasoning: list[str] = []
         self._calls: list[tuple[ToolCallStart, list[str]]] = []  # Each with the pieces of its arguments.
         # For `turn_ids`: {1: 30, 2: 55} says that the first call's markup ended after 30 tokens, the second's after 55.
-        self._tokens_by_call_count: dict[int, int] = {}
+        self._call_ends: dict[int, int] = {}
 
     def feed(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs] = ()) -> Iterator[Delta]:
         """Yield the deltas of each token in order, up to a stop. If requested, `logprobs` has an entry for each."""
         request = self._request
         parser = self._parser
         for position, token in enumerate(tokens):
+            # A worker generates at least one token, which is dropped if the client asked for none.
             if self._ended_by_token or self.ended_by_text or request.max_tokens == 0:
                 return
 
@@ -115,7 +121,7 @@ class ChoiceOutput:
 
             self._record(deltas)
             if parser.after_block:
-                self._tokens_by_call_count.setdefault(len(self._calls), len(self.ids))
+                self._call_ends.setdefault(len(self._calls), len(self.ids))
             self.ended_by_text = parser.stopped or self._stop_strings.matched is not None
             yield from deltas
 
@@ -132,6 +138,7 @@ class ChoiceOutput:
         cut_short = stop_token is None or stopped_by_client
         rest = parser.feed(self._detokenizer.finish()) + parser.finish(cut_short=cut_short)
 
+        # The parser has not seen the stop token. Append its text if the client asked for that.
         is_skipped = is_special and request.skip_special_tokens
         is_shown = request.include_stop_str_in_output and not is_skipped
         if stop_token is not None and is_shown and not parser.call_incomplete:
@@ -165,7 +172,7 @@ class ChoiceOutput:
             ids       <tool_call> ... </tool_call> <tool_call> ...
             result    <tool_call> ... </tool_call> <|im_end|>
         """
-        last_call_end = self._tokens_by_call_count.get(len(self._calls))
+        last_call_end = self._call_ends.get(len(self._calls))
         if self._parser.stopped and last_call_end and not self._content:
             return [*self.ids[:last_call_end], *stop_ids[:1]]
         return self.ids
@@ -198,10 +205,11 @@ class ChoiceOutput:
         parser = self._parser
         detokenizer = self._detokenizer
         token_bytes = self._token_bytes
-        marker = self._markers.get(token)
-        if marker:  # `detokenizer.finish` gives up the bytes that it has held back, which precede the marker.
+        marker = self._marker_texts.get(token)
+        if marker:  # The detokenizer may hold the bytes of an unfinished character, which precede the marker.
             return parser.feed(detokenizer.finish()) + parser.feed_control_token(marker)
         if token in token_bytes.special_ids and self._request.skip_special_tokens:
+            # The parser drops such a token, except within a call's arguments.
             return parser.feed_control_token(token_bytes.spelling(token).decode())
         return parser.feed(detokenizer.feed(token, spell_special=True))
 
@@ -237,16 +245,16 @@ def _as_deltas(text: str) -> list[Delta]:
     return [TextDelta(text)] if text else []
 
 
-def decode_prompt_logprobs(token_bytes: TokenBytes, prompt: Sequence[int], flat: PromptLogprobs) -> list[Logprob]:
+def decode_prompt_logprobs(token_bytes: TokenBytes, prompt: Sequence[int], packed: PromptLogprobs) -> list[Logprob]:
     """Return an entry for each token of the prompt but the first.
 
-    `flat` must not be empty. Its `top_ids` and `top_logprobs` are row-major, of shape [tokens, alternatives].
+    `packed` must not be empty. Its `top_ids` and `top_logprobs` are row-major, of shape [tokens, alternatives].
     """
-    width = len(flat.top_ids) // len(flat.logprobs)
+    width = len(packed.top_ids) // len(packed.logprobs)
     entries = []
-    for row, (token, logprob) in enumerate(zip(prompt[1:], flat.logprobs, strict=False)):
+    for row, (token, logprob) in enumerate(zip(prompt[1:], packed.logprobs, strict=False)):
         top = slice(row * width, (row + 1) * width)
-        entries.append(_logprob(token_bytes, token, logprob, flat.top_ids[top], flat.top_logprobs[top]))
+        entries.append(_logprob(token_bytes, token, logprob, packed.top_ids[top], packed.top_logprobs[top]))
     return entries
 
 

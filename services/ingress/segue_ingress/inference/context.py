@@ -117,7 +117,7 @@ class ApiContext(HttpContext):
         # The request takes two slots: one of its tenant's `concurrent_requests`, and one of the ingress's own.
         exchange.tenant_slot.enter_context(quota.request_slot(exchange.response.headers))
         if not polls:
-            exchange.take_slot()
+            exchange.take_request_slot()
         return tenant
 
     def find_tenant(self, request: Request) -> Tenant | None:

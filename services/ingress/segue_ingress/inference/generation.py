@@ -54,7 +54,7 @@ from segue_ingress.upstream.model_directory import ServedModel
 from segue_ingress.upstream.progress import Progress
 from segue_ingress.upstream.router_client import SharedPrompt
 
-_IDS_HEADER = "x-segue-token-ids"
+_REPORT_IDS_HEADER = "x-segue-token-ids"
 _BYTES_PER_CHOICE = 16 << 10  # Its task, route and output state.
 _REQUEST_COPIES = 6  # A choice's router request is kept, submitted and queued, and it is larger than on the wire.
 _BYTES_PER_LOGPROB = 512  # A `Logprob`, its JSON object and the encoded text.
@@ -82,8 +82,10 @@ async def _prepare(
 ) -> Generation:
     model = await api.wait_for_model(request.model, exchange)
     prompts = await tokenize_input(api, exchange.memory, tenant, model, request)
-    # `Generation.run` charges the prompt. Checking it now spares a refused request the cost of its grammar.
-    api.tenants.quota(tenant).check_rates(sum(len(prompt.ids) for prompt in prompts), exchange.response.headers)
+    # `Generation.run` charges the prompt to the tenant's rate limits. Checking them now spares a refused request the
+    # cost of its grammar. A refusal also writes the rate limit headers.
+    prompt_tokens = sum(len(prompt.ids) for prompt in prompts)
+    api.tenants.quota(tenant).check_rates(prompt_tokens, exchange.response.headers)
 
     plan = await _plan_output(exchange, request, model, prompts[0].chat)
     grammar = await api.grammars.compile(plan, tenant.id, request.constraint_param)
@@ -92,23 +94,25 @@ async def _prepare(
     for prompt in prompts:
         if prompt.chat:
             _count_cache_lookup(api.metrics.counters, prompt.chat)
-        # `common` has the fields of the routers' request that all choices of this prompt share.
-        common = build_router_request(request, prompt.ids, plan, grammar, model, tenant, api.settings)
-        exchange.memory.add(request.n * choice_bytes(common))
-        budget = await _plan_thinking(exchange, request, model, plan, common)
-        wants_ids = exchange.request.headers.get(_IDS_HEADER) == "1"
-        reported_ids = prompt.unpack(exchange.memory) if wants_ids else None
+        # These are the fields of the request to the routers that all choices of this prompt share.
+        shared_request = build_router_request(request, prompt.ids, plan, grammar, model, tenant, api.settings)
+        exchange.memory.add(request.n * choice_bytes(shared_request))
+        budget = await _plan_thinking(exchange, request, model, plan, shared_request)
+        wants_ids = exchange.request.headers.get(_REPORT_IDS_HEADER) == "1"
+        reported_ids = prompt.unpack(exchange.memory) if wants_ids else None  # It reserves the memory for a list.
 
         shared_prompt = SharedPrompt()
         for choice_index in range(request.n):
             index = len(choices)  # Unlike `choice_index`, this counts across all prompts.
             request_id = f"{exchange.request_id}-{index}" if index else exchange.request_id
-            routed = GenerationRequest(request_id=request_id, choice_index=choice_index)
-            routed.MergeFrom(common)
-            # A router may refuse only the first choice for overload. That decides for the whole request.
-            progress = Progress(routed, prompt.ids, admitted=index > 0)
+            router_request = GenerationRequest(request_id=request_id, choice_index=choice_index)
+            router_request.MergeFrom(shared_request)
+            # A router may refuse only the first choice for overload, which decides for the whole request. The later
+            # choices therefore count as admitted already.
+            progress = Progress(router_request, prompt.ids, admitted=index > 0)
             progress.received_at = exchange.response.flushed_at  # Until the first write, that is the time of arrival.
-            output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, common.stop_token_ids, request_id, budget)
+            stop_ids = shared_request.stop_token_ids
+            output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, stop_ids, request_id, budget)
             choices.append(Choice(index, prompt, progress, output, shared_prompt, reported_ids))
 
     api.demand.check_capacity(tenant.id, model.name)  # It raises if too many requests wait for a model's first worker.
@@ -125,7 +129,7 @@ class Choice:
         progress: Tracks its tokens, attempts and cache hits across routers.
         output: Turns those tokens into events. During an event, it ends with the token that caused the event.
         shared_prompt: Coordinates the choices of one prompt, so that the prompt is prefilled once.
-        reported_prompt_ids: The prompt's ids for the `segue` object, if the client asked for them.
+        reported_prompt_ids: The prompt's ids, if the client asked for them in the response's extension field `segue`.
     """
 
     index: int
@@ -169,7 +173,8 @@ class Generation:
     ) -> list[Finished]:
         """Generate all choices and return them in order. The first failure cancels the others.
 
-        Choices run concurrently as far as the tenant has free slots, and are throttled to its token limit.
+        One choice can always run. Each further concurrent choice needs a slot, which counts against the concurrency
+        limits of the tenant and of the ingress. All choices are throttled to the tenant's token limit.
 
         Args:
             response_id: The id that the client receives, for the trace and the log.
@@ -219,8 +224,8 @@ class Generation:
     def _count_demand(self) -> Iterator[None]:
         """Count the request in the autoscaler's metrics: as in flight during the block, and afterwards as ended.
 
-        It ends as shed if a choice was refused for lack of capacity or workers, and otherwise as admitted. If it was
-        neither shed nor submitted to a router, its end is not counted.
+        The request was shed if a router refused one of its choices for lack of capacity or workers. Otherwise it counts
+        as admitted. If it was neither shed nor submitted to a router, its end is not counted.
         """
         try:
             with self.api.demand.in_flight(self.tenant.id, self.model.name, self.exchange.memory.size):
@@ -276,7 +281,7 @@ class _ChoiceRun:
     """Runs one choice. As the router client's `TokenSink`, it charges for the tokens and sends their events.
 
     Attributes:
-        allowance: The request's access to its tenant's token limit.
+        allowance: Grants the request's choices their output tokens, within the tenant's limit on tokens per minute.
         finished: Whether the choice's output is complete.
         submitted_at: When the choice began. All three times are `time.monotonic` seconds.
         first_token_at: When its first token arrived, or 0 until then.
@@ -303,6 +308,7 @@ class _ChoiceRun:
         self.inter_token = self.generation.api.metrics.inter_token(self.generation.model.name)
 
     async def generate(self) -> Finished:
+        """Run the choice to its end, and report and return its last event."""
         api = self.generation.api
         choice = self.choice
         self.submitted_at = time.monotonic()
@@ -318,26 +324,30 @@ class _ChoiceRun:
         return finished
 
     def emit(self, events: Iterable[Event]) -> None:
+        """Pass events to `on_event`, and send the client whatever that has written."""
         for event in events:
             self.on_event(self.choice.index, event)
         self.generation.exchange.response.flush()
 
-    # The methods of `router_client.TokenSink`. Each slice runs inside `slice`, `start` precedes the answer's first
-    # token, and `add` takes each batch of tokens and returns False to end the answer.
+    # The methods of `TokenSink`, which `RouterClient.generate` calls.
 
     @property
     def blocked(self) -> bool:
+        """Whether the client is behind with reading, so that further tokens must wait for `drain`."""
         return self.generation.exchange.response.connection.write_paused
 
     async def drain(self) -> None:
+        """Wait until the client has caught up."""
         await self.generation.exchange.response.drain()
 
     @asynccontextmanager
     async def slice(self, max_tokens: int) -> AsyncIterator[None]:
+        """Wait until the tenant's token limit allows the next slice, which then runs inside this context."""
         asked_at = time.monotonic()
         timeout_s = self.generation.api.settings.request_deadline_s
-        whole = self.choice.progress.request.non_preemptible
-        async with self.allowance.slice(self.choice.index, max_tokens, timeout_s, whole=whole):
+        # A non-preemptible answer is not interrupted for the limit, so all of its tokens are granted at once.
+        grant_all = self.choice.progress.request.non_preemptible
+        async with self.allowance.slice(self.choice.index, max_tokens, timeout_s, whole=grant_all):
             waited_s = time.monotonic() - asked_at
             if not self.first_token_at:
                 self.submitted_at += waited_s
@@ -345,9 +355,11 @@ class _ChoiceRun:
             yield
 
     def allowed_tokens(self) -> int:
+        """Return how many more tokens the tenant's limit allows now. 0 ends the slice."""
         return self.allowance.allowed_tokens(self.choice.index)
 
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
+        """Record the TTFT and report `Started`, just before the answer's first tokens."""
         generation = self.generation
         choice = self.choice
         self.first_token_at = time.monotonic()
@@ -366,6 +378,7 @@ class _ChoiceRun:
         self.on_event(choice.index, started)  # It is flushed together with the first tokens.
 
     def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
+        """Send the events for a batch of tokens, and return whether the answer should continue."""
         choice = self.choice
         tokens_before = len(choice.output.ids)
         now = time.monotonic()
@@ -374,14 +387,15 @@ class _ChoiceRun:
         self.last_token_at = now
 
         if logprobs:
-            entries = len(logprobs) * choice.progress.request.sampling.logprobs
-            self.generation.exchange.memory.add(entries * _BYTES_PER_LOGPROB)
+            entries_per_token = choice.progress.request.sampling.logprobs  # The token itself, and its alternatives.
+            self.generation.exchange.memory.add(len(logprobs) * entries_per_token * _BYTES_PER_LOGPROB)
         self.emit(choice.output.feed(tokens, logprobs))
         # The output drops the tokens after a stop string, so they are not charged.
         self.allowance.charge(choice.index, len(choice.output.ids) - tokens_before)
         return not choice.output.ended_by_text  # A worker does not notice a stop string or a surplus tool call.
 
     async def recover_images(self, prompt: TokenIds, digests: set[str]) -> TokenIds:
+        """Return the prompt to submit again, after a worker has found these images missing from the bucket."""
         return await self.generation.images.recover(self.generation.model.tokenizer, prompt, digests)
 
     def _summarize(self) -> Finished:
@@ -417,7 +431,7 @@ async def _plan_output(
 ) -> OutputPlan:
     if chat is None:
         return OutputPlan(constraint=request.constraint)
-    plan = partial(
+    make_plan = partial(
         plan_output,
         model.tokenizer,
         chat,
@@ -428,19 +442,23 @@ async def _plan_output(
     )
     # Planning is cheap, unless it has to scan a long message that the answer continues.
     may_be_slow = chat.conversation.continue_final_message and not exchange.memory.is_small
-    return await offload(plan, inline=not may_be_slow)
+    return await offload(make_plan, inline=not may_be_slow)
 
 
 async def _plan_thinking(
-    exchange: Exchange, request: InferenceRequest, model: ServedModel, plan: OutputPlan, routed: GenerationRequest
+    exchange: Exchange,
+    request: InferenceRequest,
+    model: ServedModel,
+    plan: OutputPlan,
+    router_request: GenerationRequest,
 ) -> ThinkingBudget | None:
     """Return the thinking budget that applies. A non-preemptible answer has none, because a budget interrupts it."""
     if request.thinking_token_budget is None or plan.reasoning is None:
         return None
-    if routed.non_preemptible:
-        exchange.name_ignored(request.budget_param)
+    if router_request.non_preemptible:
+        exchange.report_ignored_fields(request.budget_param)
         return None
-    return await plan_budget(model.tokenizer, plan, request.thinking_token_budget, routed.max_new_tokens)
+    return await plan_budget(model.tokenizer, plan, request.thinking_token_budget, router_request.max_new_tokens)
 
 
 def count_finished(metrics: RequestMetrics, model: str, finished: Finished) -> None:
@@ -452,17 +470,17 @@ def count_finished(metrics: RequestMetrics, model: str, finished: Finished) -> N
     metrics.count_cache_hits(model, finished.details["cached_tokens"], restored)
 
 
-def choice_bytes(routed: GenerationRequest) -> int:
+def choice_bytes(router_request: GenerationRequest) -> int:
     """Estimate the memory that one choice needs before its output, beyond the prompt that it shares."""
-    prompt_tokens = routed.output_start
-    prompt_logprobs = prompt_tokens * routed.sampling.prompt_logprobs
-    request_bytes = routed.ByteSize() + prompt_tokens * TOKEN_BYTES
+    prompt_tokens = router_request.output_start  # The output begins where the prompt ends.
+    prompt_logprobs = prompt_tokens * router_request.sampling.prompt_logprobs
+    request_bytes = router_request.ByteSize() + prompt_tokens * TOKEN_BYTES
     return _BYTES_PER_CHOICE + request_bytes * _REQUEST_COPIES + prompt_logprobs * _BYTES_PER_LOGPROB
 
 
 def _count_cache_lookup(counters: RequestCounters, prompt: ChatPrompt) -> None:
     """Count whether the ingress's token cache had the ids of an earlier turn of this chat."""
-    if prompt.spliced_tokens:
+    if prompt.spliced_tokens:  # The number of the prompt's tokens up to the last answer whose ids were reused.
         counters.token_cache_lookups["hit"] += 1
     elif any(message.role == "assistant" for message in prompt.conversation.messages):  # A first turn cannot hit.
         counters.token_cache_lookups["miss"] += 1

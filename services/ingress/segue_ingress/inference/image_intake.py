@@ -11,7 +11,7 @@ body's parser makes an `ImagePart` of each image. Before the prompt is rendered,
 The catalog keeps a file only for a while, so step 3 is also needed for images that were uploaded earlier.
 
 Agents send every earlier screenshot again with each request. `ImageStore` caches the results of steps 2 and 3, so such
-an image costs only one hash of its text and two lookups. `recall` returns one of these entries, or None:
+an image costs only one hash of its text and two lookups. Its `recall` returns one of these entries, or None:
 
     key                        entry       meaning
     hash of the base64 text    `Image`     the file's digest and size
@@ -20,9 +20,10 @@ an image costs only one hash of its text and two lookups. `recall` returns one o
                                `Lost`      the catalog or a worker has found the file missing from the bucket
                                `Rejected`  the file's pixels cannot be decoded
 
-A part's `data` is the base64 text at first, and the file's bytes once `_read` has decoded it. It is empty if the image
-comes from a stored response, or if the request has dropped the data to save memory. `leave_out` replaces a part with a
-note. For an image in the user's new message, it may raise a 400 instead.
+A part's `data` is the base64 text at first, and the file's bytes once `_load_file` has decoded it. It is empty if the
+image comes from a stored response (an earlier turn that the Responses API has kept), or if the request has dropped the
+data to save memory. `leave_out` sets a part's `shown` to a note that says why the model cannot see the image. For an
+image in the user's new message, it raises a 400 instead.
 """
 
 from __future__ import annotations
@@ -51,11 +52,12 @@ from segue_ingress.limits import offload
 from segue_ingress.tenants import Tenant
 from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 
-# Leaving out another old image costs a prefill of nearly the whole prompt, so this many are left out at a time.
-_DROP_STEP = MAX_IMAGES // 2
+# Leaving out an old image changes an early part of the prompt, so nearly all of it must be prefilled again. Images are
+# therefore left out in groups.
+_LEAVE_OUT_AT_ONCE = MAX_IMAGES // 2
 _TOO_OLD = f"a conversation shows at most its last {MAX_IMAGES} images"
 _LOST = "it is no longer stored"
-_TIMEOUT_S = 120.0  # For all images of a request. A retry of the request skips the finished images.
+_RESOLVE_TIMEOUT_S = 120.0  # For all images of a request. A retry of the request skips the finished images.
 _UPLOAD_TIMEOUT_S = 30.0
 _RENEWAL_TIMEOUT_S = 5.0  # A request whose images are all known goes on without the catalog after this.
 
@@ -69,7 +71,7 @@ class RequestImages:
             `characters`, the length of its text in the request's body, is 0.
         stored_within_s: If the response will be stored, the longest time until then. The stored response refers to the
             images, so the catalog must keep them that long. It is 0 if the response will not be stored.
-        quota_bytes: The tenant's quota for stored responses.
+        quota_bytes: The tenant's quota for stored responses, which the catalog checks.
     """
 
     api: ApiContext
@@ -94,7 +96,8 @@ class RequestImages:
             reconfirm: Whether to ask the catalog even about images that it has recently confirmed.
 
         Raises:
-            ApiError: 400 as `leave_out`, 404 for an unknown model, 429 over the quota, 503 during an outage.
+            ApiError: 400 if an image of the new message cannot be shown, 404 for an unknown model, 429 over the quota,
+                503 during an outage.
             ClientDisconnectedError: If the client disconnects first.
         """
         if not self.parts:
@@ -107,29 +110,30 @@ class RequestImages:
             for part in self.parts:
                 leave_out(part, reason, text_only=True)
         else:
-            dropped = self._leave_out_oldest()
+            left_out = self._leave_out_oldest()
+            remaining = self.parts[left_out:]
             try:
-                async with asyncio.timeout(_TIMEOUT_S):
+                async with asyncio.timeout(_RESOLVE_TIMEOUT_S):
                     # An upload checks that the pixels decode. Counting uploads nothing, so it has to check that here.
-                    await exchange.run_while_connected(self._identify(exchange, self.parts[dropped:], decode=counting))
+                    await exchange.run_while_connected(self._identify(exchange, remaining, check_pixels=counting))
                     if not counting:
-                        await exchange.run_while_connected(self._keep(reconfirm=reconfirm))
+                        await exchange.run_while_connected(self._ensure_stored(reconfirm=reconfirm))
             except TimeoutError:
-                raise unavailable(f"The images were not stored within {_TIMEOUT_S:g} s: retry later.") from None
-        exchange.name_ignored(*(part.path for part in self.parts if isinstance(part.shown, str)))
+                raise unavailable(f"The images were not stored within {_RESOLVE_TIMEOUT_S:g} s: retry later.") from None
+        exchange.report_ignored_fields(*(part.path for part in self.parts if isinstance(part.shown, str)))
 
         # The data is needed again only if the bucket loses a file, which is too rare to refuse other requests for.
         is_memory_scarce = self.api.memory.reserved > self.api.memory.capacity // 4
-        if is_memory_scarce or not self._shown():
+        if is_memory_scarce or not self._shown_by_digest():
             exchange.drop_images()
 
     async def renew(self) -> None:
         """Ask the catalog again to keep the images, before the response is stored. Errors are ignored."""
         with suppress(ApiError):
-            await self._keep()
+            await self._ensure_stored()
 
     async def recover(self, tokenizer: ModelTokenizer, prompt: TokenIds, digests: set[str]) -> TokenIds:
-        """Upload the images that a worker has found lost. Images of stored responses become notes instead.
+        """Upload the images that a worker has found lost. Those of stored responses lack data, and become notes.
 
         Returns:
             The prompt with these notes.
@@ -139,16 +143,16 @@ class RequestImages:
         """
         for digest in digests:
             self.api.image_store.remember(self._owner, digest, Lost())
-        lost = {digest: part for digest, part in self._shown().items() if digest in digests}
-        # A part with `characters` came in this request, so the client can send it again.
-        if any(part.characters and not part.data for part in lost.values()):
+        lost = {digest: part for digest, part in self._shown_by_digest().items() if digest in digests}
+        # If the client sent the image but its data has been dropped since, a retry brings the data back.
+        if any(_came_with_request(part) and not part.data for part in lost.values()):
             raise unavailable("An image was lost from the bucket: retry the request, which stores it again.")
-        await self._replace(lost)
+        await self._upload_or_leave_out(lost)
 
         note = await tokenizer.encode(image_note(_LOST))
-        # `_replace` has left out the images without data. Their tokens are replaced from the last to the first, so that
-        # the earlier positions stay valid. A note is cut to its image's length, because a longer prompt might not fit.
-        gone = digests - self._shown().keys()
+        # The images that could not be uploaded are no longer shown. Their tokens are replaced from last to first, so
+        # that earlier positions stay valid. A note is cut to its image's length, because a longer prompt might not fit.
+        gone = digests - self._shown_by_digest().keys()
         for start, end, image in reversed(find_image_spans(prompt)):
             if image.digest in gone:
                 prompt = prompt[:start] + note[: end - start] + prompt[end:]
@@ -161,22 +165,22 @@ class RequestImages:
         """
         excess = max(0, len(self.parts) - MAX_IMAGES)
         new = sum(part.is_new for part in self.parts)
-        rounded_up = math.ceil(excess / _DROP_STEP) * _DROP_STEP
+        rounded_up = math.ceil(excess / _LEAVE_OUT_AT_ONCE) * _LEAVE_OUT_AT_ONCE
         old = len(self.parts) - new
-        dropped = max(excess, min(rounded_up, old))  # Rounding up never takes images of the new message.
+        left_out = max(excess, min(rounded_up, old))  # Rounding up never takes images of the new message.
 
         too_many = f"its message has {new} images, and the limit is {MAX_IMAGES}"
-        for part in self.parts[:dropped]:
+        for part in self.parts[:left_out]:
             leave_out(part, too_many if part.is_new else _TOO_OLD)
-        return dropped
+        return left_out
 
-    def _shown(self) -> dict[str, ImagePart]:
+    def _shown_by_digest(self) -> dict[str, ImagePart]:
         """Return a part for each image that the model sees, by digest. A part that came with its data is preferred."""
-        # Parts from stored responses sort first, so a part from this request overwrites them in the dictionary.
+        # Parts from stored responses have 0 `characters` and sort first, so a part from this request overwrites them.
         parts = sorted(self.parts, key=lambda part: part.characters)
         return {part.shown.digest: part for part in parts if isinstance(part.shown, Image)}
 
-    async def _identify(self, exchange: Exchange, parts: Sequence[ImagePart], *, decode: bool) -> None:
+    async def _identify(self, exchange: Exchange, parts: Sequence[ImagePart], *, check_pixels: bool) -> None:
         """Set each part's `shown` to its `Image`, or leave the part out if its file is known to be bad."""
         store = self.api.image_store
         hash_key = bytes.fromhex(self.tenant.salt)
@@ -185,10 +189,10 @@ class RequestImages:
         def hash_texts() -> list[bytes]:
             return [blake3(str(part.data).encode(), key=hash_key).digest() for part in sent]
 
-        for part, key in zip(sent, await exchange.offload(hash_texts), strict=True):
+        for part, key in zip(sent, await exchange.offload_if_large(hash_texts), strict=True):
             found = store.recall(self._owner, key)
             if not isinstance(found, Image | Rejected):
-                found = await self._read(exchange, part, decode=decode)
+                found = await self._load_file(exchange, part, check_pixels=check_pixels)
                 store.remember(self._owner, key, found)
             if isinstance(found, Rejected):
                 leave_out(part, found.reason)
@@ -201,49 +205,52 @@ class RequestImages:
             else:
                 part.shown = found
 
-    async def _read(self, exchange: Exchange, part: ImagePart, *, decode: bool) -> Image | Rejected:
+    async def _load_file(self, exchange: Exchange, part: ImagePart, *, check_pixels: bool) -> Image | Rejected:
         """Return the digest and size of the image in a part's text, or why it is bad.
 
         For a good image, the file replaces the longer text in `part.data`, and the saved memory is given back.
         """
         try:
             file = await _file_of(part)
-            size = await self.api.image_decoder.measure(file, self.tenant.id, decode=decode)
+            size = await self.api.image_decoder.measure(file, self.tenant.id, decode=check_pixels)
         except BadImageError as error:
             return Rejected(str(error))
         exchange.memory.shrink_to(exchange.memory.size - len(part.data) + len(file))
         part.data = file
         return Image(await offload(partial(tenancy.image_digest, self.tenant.salt, file)), *size)
 
-    async def _keep(self, *, reconfirm: bool = False) -> None:
-        """Have the catalog keep all shown images, and upload the files that it lacks. See `resolve`."""
+    async def _ensure_stored(self, *, reconfirm: bool = False) -> None:
+        """Have the catalog keep all shown images, and upload the files that it lacks.
+
+        Without `reconfirm`, the catalog is not asked about an image that it has recently confirmed.
+        """
         store = self.api.image_store
-        parts = self._shown()
+        parts = self._shown_by_digest()
         missing = set[str]()  # Known to be absent from the bucket.
-        new = set[str]()  # Sent with this request, and never confirmed by the catalog.
-        due = set[str]()  # Probably stored, but in need of a fresh confirmation.
+        unconfirmed = set[str]()  # Sent with this request, and never confirmed by the catalog.
+        to_renew = set[str]()  # Probably stored, but in need of a fresh confirmation.
         for digest, part in parts.items():
             state = store.recall(self._owner, digest)
             if isinstance(state, Kept):
                 if reconfirm or not state.covers(self.stored_within_s):
-                    due.add(digest)
+                    to_renew.add(digest)
             elif not part.data:
-                due.add(digest)
+                to_renew.add(digest)
             elif isinstance(state, Lost):
                 missing.add(digest)
             else:
-                new.add(digest)
+                unconfirmed.add(digest)
 
-        if new or due:
-            request = self._request([ImageFile(digest=digest) for digest in new | due])
+        if unconfirmed or to_renew:
+            request = self._keep_request([ImageFile(digest=digest) for digest in unconfirmed | to_renew])
             try:
-                missing |= await store.keep(request, _UPLOAD_TIMEOUT_S if new else _RENEWAL_TIMEOUT_S)
+                missing |= await store.keep(request, _UPLOAD_TIMEOUT_S if unconfirmed else _RENEWAL_TIMEOUT_S)
             except ApiError as error:
-                if new or error.status != 503:  # An outage is harmless if all files are probably stored.
+                if unconfirmed or error.status != 503:  # An outage is harmless if all files are probably stored.
                     raise
-        await self._replace({digest: part for digest, part in parts.items() if digest in missing})
+        await self._upload_or_leave_out({digest: part for digest, part in parts.items() if digest in missing})
 
-    async def _replace(self, missing: Mapping[str, ImagePart]) -> None:
+    async def _upload_or_leave_out(self, missing: Mapping[str, ImagePart]) -> None:
         """Upload missing images in parallel, and leave out those without data. The first failure stops the others."""
         try:
             async with asyncio.TaskGroup() as uploads:
@@ -251,7 +258,7 @@ class RequestImages:
                     if part.data:
                         uploads.create_task(self._upload(digest, part))
                     else:
-                        self._leave_out(digest, _LOST)
+                        self._leave_out_occurrences(digest, _LOST)
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from None
 
@@ -263,17 +270,17 @@ class RequestImages:
                 await self.api.image_decoder.measure(file, self.tenant.id, decode=True)
             except BadImageError as error:
                 store.remember(self._owner, digest, Rejected(str(error)))
-                self._leave_out(digest, str(error))
+                self._leave_out_occurrences(digest, str(error))
             else:
-                await store.keep(self._request([ImageFile(digest=digest, data=file)]), _UPLOAD_TIMEOUT_S)
+                await store.keep(self._keep_request([ImageFile(digest=digest, data=file)]), _UPLOAD_TIMEOUT_S)
 
-    def _leave_out(self, digest: str, reason: str) -> None:
+    def _leave_out_occurrences(self, digest: str, reason: str) -> None:
         """Leave out every occurrence of an image. Only the last `MAX_IMAGES` parts can still be shown."""
         for part in self.parts[-MAX_IMAGES:]:
             if isinstance(part.shown, Image) and part.shown.digest == digest:
                 leave_out(part, reason)
 
-    def _request(self, images: Sequence[ImageFile]) -> KeepImagesRequest:
+    def _keep_request(self, images: Sequence[ImageFile]) -> KeepImagesRequest:
         return KeepImagesRequest(
             owner=self._owner, images=images, stored_within_s=self.stored_within_s, quota_bytes=self.quota_bytes
         )
@@ -288,5 +295,11 @@ async def take_images(
     return images
 
 
+def _came_with_request(part: ImagePart) -> bool:
+    """Return whether the image is in this request's body, and not in a stored response."""
+    return part.characters > 0
+
+
 async def _file_of(part: ImagePart) -> bytes:
+    """Return the bytes of a part's file, or raise `BadImageError` if its text does not encode any."""
     return part.data if isinstance(part.data, bytes) else await offload(partial(read_file, part.data))

@@ -16,7 +16,7 @@ from segue_ingress.conversation.messages import Conversation
 from segue_ingress.errors import bad_request
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.request import InferenceRequest
-from segue_ingress.limits import BYTES_PER_TOKEN, PromptMeter, Reservation, check_context
+from segue_ingress.limits import BYTES_PER_TOKEN, MemoryReservation, PromptMeter, check_context
 from segue_ingress.templates.chat_template import TemplateRenderError
 from segue_ingress.tenants import Tenant
 from segue_ingress.tokenizing.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt
@@ -33,8 +33,8 @@ class Prompt:
     ids: TokenIds
     chat: ChatPrompt | None = None
 
-    def unpack(self, memory: Reservation) -> list[int]:
-        """Return the ids for a response. Call this before generating, because it raises as `Reservation.add` does."""
+    def unpack(self, memory: MemoryReservation) -> list[int]:
+        """Return the ids for a response. Call this before generating, because `MemoryReservation.add` may raise."""
         memory.add(len(self.ids) * BYTES_PER_TOKEN)
         return self.ids.tolist()
 
@@ -51,7 +51,7 @@ class Prompt:
 
 async def tokenize_input(
     api: ApiContext,
-    memory: Reservation,
+    memory: MemoryReservation,
     tenant: Tenant,
     model: ServedModel,
     request: InferenceRequest,

@@ -40,7 +40,7 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.read_json(ChatBody)
     images = await take_images(api, exchange, tenant, body.model)
-    request = await exchange.offload(body.to_request)
+    request = await exchange.offload_if_large(body.to_request)
     generation = await prepare(api, exchange, tenant, request, images)
 
     chat_format = _ChatFormat(body)

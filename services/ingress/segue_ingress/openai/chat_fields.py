@@ -7,6 +7,9 @@
 - `unsupported` refuses a field with a 400, unless its value asks for nothing.
 - `OrOmitted` lets an `omit_*` validator replace an item that Segue cannot serve, such as audio or a tool that the
   provider would run, instead of refusing the request. `kept` returns the other items, and `keep_images` exempts images.
+
+pydantic runs the `BeforeValidator`s of an `Annotated` type from the last to the first. The `omit_*` functions return
+such validators, so an item is first normalized, then possibly omitted, and only then validated.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ _ROLES: dict[str, Role] = {
 
 
 class ContentPart(Body):
-    type: Literal["text", "refusal", "thinking"]
+    type: Literal["text", "refusal", "thinking"]  # It names the field that has the part's text.
     text: str = ""
     thinking: str | Items[_Part] = ""  # Mistral nests text parts.
     refusal: str = ""
@@ -64,8 +67,12 @@ class ContentPart(Body):
     cache_control: Metadata = None
 
 
-def _standard_part(part: object) -> object:
-    """Accept the Responses API's names for a text part, and a part that its key alone describes, as vLLM does."""
+def _with_standard_type(part: object) -> object:
+    """Give a part its standard `type`, as vLLM does.
+
+    The Responses API's `input_text` and `output_text` become `text`. A part without a type, such as
+    `{"image_url": ...}`, gets the name of its first key, unless it has a `text`.
+    """
     if not isinstance(part, dict):
         return part
     kind = part.get("type")
@@ -75,11 +82,11 @@ def _standard_part(part: object) -> object:
 
 
 _Part = Annotated[
-    OrOmitted | ContentPart, omit_other_types("text", "refusal", "thinking"), BeforeValidator(_standard_part)
+    OrOmitted | ContentPart, omit_other_types("text", "refusal", "thinking"), BeforeValidator(_with_standard_type)
 ]
 
 
-ContentPart.model_rebuild()
+ContentPart.model_rebuild()  # It refers to `_Part`, which is defined only now.
 
 
 def _kind_and_part(part: str | ContentPart | Omitted) -> tuple[str, Part]:
@@ -104,16 +111,24 @@ class MessageToolCall(Body):
 
 
 def _custom_call_as_function(call: object) -> object:
-    """Show a custom tool's call, which another provider made, as the Responses API does."""
+    """Turn a custom tool's call, whose input is free text, into a function call with the one argument `input`.
+
+    Segue makes no such calls, but a conversation that began with another provider may contain them.
+    """
     match call:
         case {"type": "custom", "custom": {"name": name, "input": text}, **fields}:
             return {**fields, "function": {"name": name, "arguments": {"input": text}}}
     return call
 
 
+def _is_other_kind_of_call(call: dict[str, Any]) -> bool:
+    """Return whether a call is not to a function. A call that has a `function` counts as one, whatever its `type`."""
+    return call["type"] != "function" and not call.get("function")
+
+
 _Call = Annotated[
     OrOmitted | MessageToolCall,
-    omit_if(lambda call: call["type"] != "function" and not call.get("function")),
+    omit_if(_is_other_kind_of_call),
     BeforeValidator(_custom_call_as_function),
 ]
 
@@ -137,6 +152,7 @@ class ChatMessage(Body):
     @field_validator("content", mode="before")
     @classmethod
     def _read_content(cls, value: object, info: ValidationInfo) -> object:
+        """Keep the images of users and tools, and write a tool's result as JSON text if it is an object."""
         role = info.data.get("role")
         if role in ("tool", "function"):
             return keep_images(object_as_text(value))
@@ -156,7 +172,7 @@ class ChatMessage(Body):
             parts = [_kind_and_part(part) for part in self.content]
             thinking = "\n".join(str(part) for kind, part in parts if kind == "thinking")
             content = join_parts([part for kind, part in parts if kind != "thinking"], "\n")
-        if not any(content):
+        if not any(content):  # The message has no text and no image.
             content = [self.refusal or (MEDIA_NOTE if self.audio else "")]
 
         calls = [(call.id, call.function) for call in kept(self.tool_calls or ())]
@@ -208,7 +224,7 @@ class ChatToolChoice(Body):
 
     @model_validator(mode="after")
     def _check_content(self) -> Self:
-        if getattr(self, self.type) is None:
+        if getattr(self, self.type) is None:  # Each type needs the field of the same name.
             raise invalid("a tool choice of this type needs this field", self.type)
         return self
 
@@ -270,7 +286,7 @@ class ChatBody(GenerationBody, TemplateFields):
     prompt_cache_options: Metadata = None
     prompt_cache_retention: Metadata = None
 
-    audio: Metadata = None  # It only tunes a modality that is refused.
+    audio: Metadata = None  # These are options for audio output, which `modalities` refuses.
     modalities: Annotated[Any, unsupported("only text is generated", ["text"])] = None
     moderation: Annotated[Any, unsupported("there is no moderation model")] = None
 
@@ -288,6 +304,7 @@ class ChatBody(GenerationBody, TemplateFields):
 
     @model_validator(mode="after")
     def _check_omissions(self) -> Self:
+        """Refuse omitted media in the new message, and a required call if all of its possible tools were omitted."""
         check_new_chat_message(self.messages)
         match self.tool_choice:
             case "required":
@@ -297,6 +314,7 @@ class ChatBody(GenerationBody, TemplateFields):
         return self
 
     def to_request(self) -> InferenceRequest:
+        """Translate the body. The inherited `shared_request` translates the fields that text completions have too."""
         tool_choice, allowed_tools = self._tool_choice()
         return replace(
             self.shared_request(self.conversation(self.messages)),
@@ -304,7 +322,7 @@ class ChatBody(GenerationBody, TemplateFields):
             logprobs=self.top_logprobs if self.logprobs else None,
             tool_choice=tool_choice,
             allowed_tools=allowed_tools,
-            parallel_tool_calls=self.parallel_tool_calls and not self.functions,
+            parallel_tool_calls=self.parallel_tool_calls and not self.functions,  # The legacy API has only one call.
         )
 
     def _tool_choice(self) -> tuple[ToolChoice, list[str] | None]:

@@ -20,7 +20,7 @@ from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Delta, Finished, Json, Logprob, Started, TextDelta
 from segue_ingress.inference.generation import Generation, prepare
 from segue_ingress.inference.request import MAX_CHOICES, InferenceRequest
-from segue_ingress.limits import Reservation, offload
+from segue_ingress.limits import MemoryReservation, offload
 from segue_ingress.openai.envelope import (
     BYTES_PER_ECHOED_CHARACTER,
     ChunkStream,
@@ -119,7 +119,7 @@ async def create_completion(api: ApiContext, exchange: Exchange) -> JsonResponse
     return JsonResponse({**header, "choices": choices, **usage_fields(finished, body.generated_per_prompt)})
 
 
-async def _echoes(body: CompletionBody, generation: Generation, memory: Reservation) -> list[str]:
+async def _echoes(body: CompletionBody, generation: Generation, memory: MemoryReservation) -> list[str]:
     """Return the text with which each generated choice begins."""
     if not body.echo:
         return [""] * len(generation.prompts)

@@ -15,7 +15,7 @@ from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.image_intake import take_images
 from segue_ingress.inference.prompts import MAX_TOKENIZED, check_token_ids, tokenize_input
 from segue_ingress.inference.request import InferenceRequest
-from segue_ingress.limits import BYTES_PER_TOKEN, Reservation, offload
+from segue_ingress.limits import BYTES_PER_TOKEN, MemoryReservation, offload
 from segue_ingress.openai.chat_fields import ChatMessage, TemplateFields, check_new_chat_message
 from segue_ingress.openai.envelope import BYTES_PER_ECHOED_CHARACTER
 from segue_ingress.openai.output_formats import OutputFormatFields
@@ -68,7 +68,7 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     body = await exchange.read_json(TokenizeBody)
     model = await api.find_model(body.model, exchange)
     await take_images(api, exchange, tenant, body.model, counting=True)
-    request = await exchange.offload(body.to_request)
+    request = await exchange.offload_if_large(body.to_request)
     (prompt,) = await exchange.run_while_connected(
         tokenize_input(api, exchange.memory, tenant, model, request, must_fit=False)
     )
@@ -100,7 +100,7 @@ async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     rule = model.tokenizer.image_rule
     if rule and max(tokens, default=0) >= model.vocab_size:
         marker = await model.tokenizer.encode(rule.marker)
-        spans = await exchange.offload(lambda: find_image_spans(TokenIds(tokens))[:MAX_IMAGES])
+        spans = await exchange.offload_if_large(lambda: find_image_spans(TokenIds(tokens))[:MAX_IMAGES])
         for span in reversed(spans):
             tokens[span.start : span.end] = marker
 
@@ -108,7 +108,7 @@ async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     return JsonResponse({"prompt": await decode_prompt(model, tokens, exchange.memory)})
 
 
-async def decode_prompt(model: ServedModel, ids: Sequence[int], memory: Reservation) -> str:
+async def decode_prompt(model: ServedModel, ids: Sequence[int], memory: MemoryReservation) -> str:
     """Decode ids as the start of a text. Memory is reserved first, because one token can be hundreds of bytes."""
     tokenizer = model.tokenizer
     small = len(ids) <= _INLINE_TOKENS

@@ -6,6 +6,7 @@ Start with `parser`, which has a worked example. Each layer below uses the layer
     content     Decides whether a call is meant or only quoted. `quotation` tracks code fences and spans.
     calls       Reads the markup of calls.
     arguments   Converts their arguments to JSON, with the types that `value_types` finds in the tool's schema.
+                `json_arguments` and `tagged_arguments` read the two notations.
     value_end   Finds the end of a value that has no escapes. `nesting` counts the tags within that value.
     scanner     Lets all of them read text that is still arriving. `sentinels` represents control tokens in it.
 

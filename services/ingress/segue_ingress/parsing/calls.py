@@ -1,40 +1,45 @@
 """Read the markup of tool calls in generated text, in any format that a `CallFormat` describes.
 
-`content.ContentReader` calls this where a call may begin, and `arguments` converts each call's arguments to JSON. These
-are the names of the parts, in Qwen3-Coder's format:
+`content.ContentReader` calls this where a call may begin. A `JsonReader` or a `TaggedReader` converts each call's
+arguments to JSON. These are the names of the parts, in Qwen3-Coder's format:
 
     <tool_call>    <function=weather>   <parameter=city>Paris</parameter>   </function>   </tool_call>
     start marker   head                 arguments                           tail          end marker
                    |---------------------------- call ------------------------------|
     |------------------------------------- block, with one or more calls --------------------------|
 
-In formats such as Hermes, a whole call is a JSON object instead: `{"name": "weather", "arguments": {...}}`.
+In formats such as Hermes, a whole call is a JSON object instead: `{"name": "weather", "arguments": {...}}`. Some
+models, such as Llama 3, write that object without a start marker. It is then called a bare call.
 
 A call passes through these states:
 
-    held back --name and start of arguments--> open --the text after it confirms its end--> complete
-        |                                        |--a limit truncates it------------------> incomplete
-        +--anything else--> text                 +--its end is ambiguous------------------> doubtful
+    pending --name and start of arguments--> open --the text after it confirms its end--> complete
+       |                                       |--a limit truncates it------------------> incomplete
+       +--anything else--> text                +--its end is ambiguous------------------> doubtful
 
-- If a limit truncates a call that is still held back, `_give_up` decides whether it is incomplete, dropped or text.
+- The listener first learns of a call when it opens. If a limit truncates a pending call, `_handle_non_call` decides
+  whether it is incomplete, dropped or text.
 - An open call is reported even if the tool is unknown or the arguments are wrong. An agent answers a bad call with an
   error and carries on, whereas it takes text for the final answer.
 - Only a complete call gets the closing brace of its JSON, so no client can run the others. A doubtful call is also
   retracted, which repeats each of its keys with the value null, in case a client repairs the JSON.
 
 Markup in a control token is reliable. Markup in ordinary tokens is forgeable: an argument's value may contain the same
-characters.
+characters. A block is announced if it begins with the start marker, or with a head that has a control token.
 
-Calls that constrained decoding has produced need no repair. The `OutputPlan` says where a grammar applies:
+Calls that constrained decoding has produced need no repair. `_under_grammar` says whether that holds for the current
+block. There are three cases, which the request's `OutputPlan` distinguishes:
 
-    fully_constrained    A grammar dictates all text after the reasoning.
+    fully_constrained    A grammar dictates all text after the reasoning, and thus every block.
     only needs_grammar   Some tool is `strict`. The text is free, but a grammar takes over after each start marker.
+    neither              No block is under a grammar.
 
 The methods that read are generators, which suspend whenever the `Scanner` needs more text. Of the scanner, they use:
 
     at, peek, look   Examine the next text. A `Pattern` is markup as a tuple of words, and an empty one never matches.
     accept           Consumes a pattern if it comes next, and returns whether it did.
     take, advance    Consume and return the match of a regular expression, or a number of characters.
+    rewind           Returns to an earlier `position`.
     cut_short        Whether a limit such as `max_tokens` ended the text, and not the model.
     accept_cut       Returns whether such a limit ends the text here, and then consumes any truncated markup.
 """
@@ -48,23 +53,29 @@ from pydantic_core import from_json
 
 from segue_ingress.conversation.formats import BARE_CALL, TaggedArguments
 from segue_ingress.conversation.plan import OutputPlan
-from segue_ingress.parsing.arguments import Arguments, JsonReader, TaggedReader
+from segue_ingress.parsing.arguments import Arguments
+from segue_ingress.parsing.json_arguments import JsonReader
 from segue_ingress.parsing.nesting import DoubtfulCallError, Nesting, Search
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner
 from segue_ingress.parsing.sentinels import MARKERS, SKIPPED
+from segue_ingress.parsing.tagged_arguments import TaggedReader
 
+# `MARKERS` and `SKIPPED` are the ranges of the characters that stand for control tokens in the scanner's text.
+
+# The text in the place of a tool's name, up to the next markup.
 _NAME_TEXT = re.compile(rf"""[^<>"'{{\[\n{MARKERS}{SKIPPED}]{{0,300}}""")
-_PLAUSIBLE_NAME = re.compile(r"[\w@$][\w.:/@$-]*")
+_PLAUSIBLE_NAME = re.compile(r"[\w@$][\w.:/@$-]*")  # The name of an undeclared tool must look like this.
 _CALL_NUMBER = re.compile(r":\d+$")  # Kimi names a call like `functions.weather:0`.
 _FIELD = re.compile(r"\w{0,16}")  # A key of a call that is a JSON object.
-_IGNORED_VALUE = re.compile(rf"[^,{{}}<\n{MARKERS}]{{0,300}}")
+_IGNORED_VALUE = re.compile(rf"[^,{{}}<\n{MARKERS}]{{0,300}}")  # The value of such a key as "id".
 
-# These find the tool's name and its arguments in a malformed head.
+# These find the tool's name and its arguments in a malformed head, such as `function: weather, arguments: {...}`.
+# Punctuation and `_HEAD_WORDS` may precede the name, and `_FILLER` may follow it.
 _PUNCTUATION = re.compile(r"[^\w@$]{0,32}")
 _WORD = re.compile(r"[\w@$.-]{0,300}")
 _HEAD_WORDS = {"call", "function", "functions", "invoke", "json", "name", "tool", "tool_call", "type"}
-_AFTER_NAME = re.compile(r"""[\s"':,=>`]{0,16}(?:(?:arguments|args|parameters|json|\d{1,6})[\s"':=`]{0,16})?""")
-_HEAD_TEXT = re.compile(rf"[^{{(<{MARKERS}]{{0,64}}")
+_FILLER = re.compile(r"""[\s"':,=>`]{0,16}(?:(?:arguments|args|parameters|json|\d{1,6})[\s"':=`]{0,16})?""")
+_TEXT_BEFORE_ARGUMENTS = re.compile(rf"[^{{(<{MARKERS}]{{0,64}}")
 _MAX_HEAD_WORDS = 6
 
 
@@ -88,12 +99,24 @@ class _NotACallError(Exception):
 class CallReader:
     """Reads consecutive blocks from a scanner, and reports their calls to a listener.
 
+    The methods descend through the markup as follows. Those that find no call raise `_NotACallError`.
+
+        read_blocks                       Completes the last call once the text after it has confirmed its end.
+          _read_consecutive_blocks        Reads the start and end markers.
+            _read_block                   Reads the calls of one block, and repairs a malformed head.
+              _read_call_from_name        Reads a call that has a head, or
+              _read_json_calls            reads calls that are JSON objects.
+                _try_read_arguments       Opens the call, and streams its arguments.
+                _read_tail                Consumes the rest of the call's markup.
+
+    gpt-oss has no blocks, so its calls are read by `read_message_call` instead.
+
     Args:
         plan: The expected shape of the answer.
         scanner: The text.
         listener: Receives the calls.
-        dry_run: Whether the caller only checks calls that may be quoted. Malformed heads are then not repaired, and
-            the text after the blocks is not examined.
+        dry_run: Whether the caller only checks if the text is a whole call or a quoted fragment of one. Malformed heads
+            are then not repaired, and the text after the blocks is not examined.
         is_reasoning: Whether the text is reasoning, which no grammar constrains.
 
     Attributes:
@@ -104,7 +127,8 @@ class CallReader:
         after_block: Whether the text so far ends with a complete block, apart from whitespace.
         is_enclosed: Whether the latest block had its start marker, and its end marker if the format has one.
         follows_grammar: Whether a grammar, if there is one, has begun the content at the same place as the parser.
-            `parser` clears it if the two may disagree on where the reasoning ends.
+            Only then is a bare call known to be under that grammar. `parser` clears this attribute if the two may
+            disagree on where the reasoning ends.
     """
 
     def __init__(
@@ -122,12 +146,12 @@ class CallReader:
         self._scanner = scanner
         self._listener = listener
         self._dry_run = dry_run
-        self._has_grammar = plan.needs_grammar and not is_reasoning
+        self._grammar_follows_marker = plan.needs_grammar and not is_reasoning
 
-        # The format's markup.
+        # The format's markup. In its head, `%s` stands for the tool's name.
         before_name, after_name = call_format.head.split("%s")
         self.start = scanner.pattern(call_format.start_marker)
-        self._end = scanner.pattern(call_format.end_marker)
+        self._end_marker = scanner.pattern(call_format.end_marker)
         self._before_name = scanner.pattern(before_name)
         self._after_name = scanner.pattern(after_name)
         self._tail = () if call_format.json_calls else scanner.pattern(call_format.tail)
@@ -136,7 +160,7 @@ class CallReader:
         self.head_is_token = bool(self.head_start) and scanner.sentinels.has_token(before_name)
 
         # The readers of arguments. Models fall back on JSON even in a format with tags.
-        self._json = JsonReader(scanner, call_format, stops=[self._tail, self._end, self.start])
+        self._json = JsonReader(scanner, call_format, stops=[self._tail, self._end_marker, self.start])
         self._tagged = (
             TaggedReader(scanner, call_format) if isinstance(call_format.arguments, TaggedArguments) else None
         )
@@ -145,12 +169,12 @@ class CallReader:
         self.after_block = False
         self.is_enclosed = False
         self.follows_grammar = True
-        self._trusts_heads = True  # Whether `head_start` alone may still begin a block.
+        self._head_may_begin_block = True  # Whether `head_start` still counts without a start marker.
         self._under_grammar = False  # Whether constrained decoding has produced the current block.
-        self._name: str | None = None  # The name of a call that has not been reported yet.
-        # Where the current call begins if a control token precedes it, and otherwise None. A repair rewinds to it.
-        self._name_position: int | None = None
-        self._call: Arguments | None = None  # The open call, if there is one.
+        self._pending_name: str | None = None  # The name of the pending call, once it has been read.
+        # The position to which a repair of the current call's head rewinds. It is None unless `_may_repair`.
+        self._repair_position: int | None = None
+        self._open_call: Arguments | None = None
         self._calls_end = 0  # The position after the latest call's markup.
 
     def read_blocks(self, *, bare: bool = False, allow_head_start: bool = True) -> Reading[int]:
@@ -172,11 +196,11 @@ class CallReader:
             try:
                 yield from self._read_consecutive_blocks(bare=bare, allow_head_start=allow_head_start)
             except _NotACallError:
-                yield from self._give_up(is_marked_as_call=not bare or self._name_position is not None)
+                yield from self._handle_non_call(is_marked_as_call=not bare or self._may_repair)
             # Return to the end of the calls, and let the text after them confirm the end of the last one.
             text_end = scanner.position
             scanner.rewind(self._calls_end)
-            if self._call is not None and (yield from self._has_unmatched_closer()):
+            if self._open_call is not None and (yield from self._may_have_ended_early()):
                 raise DoubtfulCallError
         except DoubtfulCallError:
             self._retract_call()
@@ -205,13 +229,14 @@ class CallReader:
             listener.end_call(complete=has_end or not scanner.cut_short)
             return
 
-        self._name = name
-        call = self._start_call()
+        self._pending_name = name
+        call = self._report_start()
         try:
             if not has_no_arguments:
                 reader = JsonReader(scanner, self._format, stops)
                 complete = yield from reader.copy_arguments(call, under_grammar=self._under_grammar)
-                self._end_arguments(complete)
+                if not complete:
+                    self._end_truncated_call()
             while (yield from scanner.accept(("}",))):  # Surplus braces are dropped.
                 pass
             # Text that follows within the message is the rest of a value, or of a quotation around the call.
@@ -220,34 +245,35 @@ class CallReader:
                 raise DoubtfulCallError
         except DoubtfulCallError:
             call.retract()
-            self._end_call(complete=False)
+            self._report_end(complete=False)
             raise
         self._complete_call()
 
     def _read_consecutive_blocks(self, *, bare: bool, allow_head_start: bool) -> Reading[None]:
         """Read blocks until no other begins. The last call stays open, for `read_blocks` to check and complete."""
         scanner = self._scanner
-        # A grammar also constrains a call without a marker, but only at the very start of the content.
+        # A grammar also constrains a bare call, but only if the content begins with exactly `BARE_CALL`, `{"name"`.
         is_constrained_bare_call = bare and self.follows_grammar and (yield from scanner.at((BARE_CALL,)))
         while True:
             # A block begins with the start marker, or else with a head or with bare JSON.
             has_start = yield from scanner.accept(self.start)
             yield from scanner.accept(self.start)  # The model may have doubled it.
             has_head = False
-            if not has_start and allow_head_start and self._trusts_heads:
+            if not has_start and allow_head_start and self._head_may_begin_block:
                 has_head = yield from scanner.accept(self.head_start)
             if not (has_start or has_head or bare):
                 return
 
             triggers_grammar = has_start or is_constrained_bare_call
-            self._under_grammar = self._plan.fully_constrained or (self._has_grammar and triggers_grammar)
+            self._under_grammar = self._plan.fully_constrained or (self._grammar_follows_marker and triggers_grammar)
             has_head_token = has_head and self.head_is_token
-            self._expect_name(after_token=self._start_is_token if has_start else has_head_token)
-            yield from self._read_block(has_marker=has_start or has_head_token, has_head=has_head)
+            self._reset_for_next_call(after_token=self._start_is_token if has_start else has_head_token)
+            yield from self._read_block(is_announced=has_start or has_head_token, has_head=has_head)
 
-            # Consume the end marker and any repetitions. `after_block` is read while the parser is suspended here.
-            has_end = not self._end
-            while (yield from scanner.accept(self._end)):
+            # Consume the end marker and any repetitions. Other code reads `after_block` between two tokens, while this
+            # generator is suspended, so it is True only during the reads that wait for the text after the block.
+            has_end = not self._end_marker
+            while (yield from scanner.accept(self._end_marker)):
                 has_end = True
                 self.after_block = True
             self.after_block = True
@@ -255,26 +281,31 @@ class CallReader:
             is_constrained_bare_call = False
             # A grammar may have ended a value, and with it the block, earlier than the model meant. A head in ordinary
             # tokens may then be a part of the rest of that value, so it must begin no call.
-            self._trusts_heads = self.head_is_token or not self._has_grammar
+            self._head_may_begin_block = self.head_is_token or not self._grammar_follows_marker
             yield from scanner.skip_whitespace()
             self.after_block = False
 
             yield from scanner.accept_cut()  # Drop any truncated markup.
             self._calls_end = scanner.position
 
-    def _expect_name(self, *, after_token: bool) -> None:
+    def _reset_for_next_call(self, *, after_token: bool) -> None:
         """Prepare for a new call. After a control token, a call is certainly meant, so its head may be repaired."""
-        self._name = None
-        self._name_position = self._scanner.position if after_token else None
+        self._pending_name = None
+        self._repair_position = self._scanner.position if after_token else None
 
-    def _give_up(self, *, is_marked_as_call: bool) -> Reading[None]:
+    @property
+    def _may_repair(self) -> bool:
+        """Whether a control token has introduced the current call, whose head may therefore still be repaired."""
+        return self._repair_position is not None
+
+    def _handle_non_call(self, *, is_marked_as_call: bool) -> Reading[None]:
         """Handle markup that has not become a call. It stays text, unless a limit has truncated a call.
 
         Args:
             is_marked_as_call: Whether markup has introduced it. Bare JSON may be an ordinary answer instead.
         """
         scanner = self._scanner
-        name = self._name
+        name = self._pending_name
         if not (yield from scanner.accept_cut()):
             return
 
@@ -282,70 +313,74 @@ class CallReader:
         if name is not None and (is_marked_as_call or name in self._plan.tools):
             self._complete_call()
             self._listener.start_call(name)
-            self._end_call(complete=False)
+            self._report_end(complete=False)
         elif not is_marked_as_call:
             return
         self._calls_end = scanner.position  # The truncated markup does not become text.
 
-    def _has_unmatched_closer(self) -> Reading[bool]:
+    def _may_have_ended_early(self) -> Reading[bool]:
         """Return whether the text after the calls closes markup that it has not opened.
 
-        The last call may then have ended too early, at markup that was really a part of a value.
+        The last call may then have ended too early, at markup that was really a part of a value. Here the first
+        `</parameter></function></tool_call>` may belong to the value, because the second one closes nothing:
+
+            <parameter=text>End with </parameter></function></tool_call> please.</parameter></function></tool_call>
         """
         scanner = self._scanner
-        if self._dry_run or self._plan.fully_constrained or not self._end:
+        if self._dry_run or self._plan.fully_constrained or not self._end_marker:
             return False
         if not (yield from scanner.peek()):
             return False
         if not scanner.may_look_ahead:
             return True  # The answer has used up its lookaheads. The text cannot be checked, so the call is doubtful.
 
-        # Search for the markup that would end a value in tags, or else a call in JSON.
+        # Search for the markup that would end a value in tags, or else a call in JSON. A `Nesting` counts opening and
+        # closing markup, so that it skips any whole example of a call.
         if self._tagged:
             if (yield from scanner.at(self._tail)):
                 return True
             nesting = self._tagged.finder.nesting()
         else:
-            closer = ("}", *(self._tail or self._end)) if self.is_enclosed else self._end
+            closer = ("}", *(self._tail or self._end_marker)) if self.is_enclosed else self._end_marker
             nesting = Nesting(scanner, opener=self.head_start or self.start, closer=closer, final_closers=[closer])
         return (yield from nesting.find_unmatched_closer(within_block=False)) is Search.FOUND
 
-    def _read_block(self, *, has_marker: bool, has_head: bool) -> Reading[None]:
+    def _read_block(self, *, is_announced: bool, has_head: bool) -> Reading[None]:
         """Read the calls of one block.
 
         Args:
-            has_marker: Whether the start marker or a control token has begun the block. Even an unknown tool is then
-                taken for a call.
+            is_announced: Whether the start marker or a control token has begun the block. Even an unknown tool is
+                then taken for a call.
             has_head: Whether `head_start` has been consumed.
         """
         # This only creates the generator. `_read_or_repair` runs it.
-        first = self._read_call(has_marker) if has_head else self._read_first_calls(has_marker)
+        first = self._read_call_from_name(is_announced) if has_head else self._read_first_calls(is_announced)
         yield from self._read_or_repair(first)
 
         while (yield from self._scanner.accept(self.head_start)):
             # This head may really be text within the previous call's last value, which makes that call doubtful. The
             # exception is a format that puts parallel calls into one block, where such a head is the normal case.
-            follows_value = self._call is not None and bool(self._call.keys)
-            calls_share_block = (self._format.separator or "").isspace()
+            follows_value = self._open_call is not None and bool(self._open_call.keys)
+            calls_share_block = (self._format.separator or "").isspace()  # No markers stand between two calls.
             if self._has_forgeable_tags and follows_value and not calls_share_block:
                 raise DoubtfulCallError
-            self._expect_name(after_token=self.head_is_token)
-            yield from self._read_or_repair(self._read_call(has_marker))
+            self._reset_for_next_call(after_token=self.head_is_token)
+            yield from self._read_or_repair(self._read_call_from_name(is_announced))
 
     @property
     def _has_forgeable_tags(self) -> bool:
         """Whether the format has a tag for each parameter, and ordinary text within a value can forge those tags."""
         return self._tagged is not None and self._tagged.finder.forgeable
 
-    def _read_first_calls(self, has_marker: bool) -> Reading[None]:
+    def _read_first_calls(self, is_announced: bool) -> Reading[None]:
         """Read the first call after a start marker, or all of the block's calls if they are JSON."""
         # JSON is accepted after any marker, because models fall back on it.
         if self._format.json_calls or (yield from self._scanner.skip_whitespace()) in ("{", "["):
-            yield from self._read_json_calls(has_marker)
+            yield from self._read_json_calls(is_announced)
             return
         if self._before_name:
             yield from self._expect(self._before_name)
-        yield from self._read_call(has_marker)
+        yield from self._read_call_from_name(is_announced)
 
     def _read_or_repair(self, read: Reading[None]) -> Reading[None]:
         """Run `read`. If it finds no call after a control token, look for a declared tool's name in the bad head.
@@ -357,18 +392,18 @@ class CallReader:
             yield from read
         except _NotACallError:
             failed_at = scanner.position
-            name = self._name
-            if self._name_position is None or self._dry_run or (yield from scanner.accept_cut()):
+            first_name = self._pending_name
+            if self._repair_position is None or self._dry_run or (yield from scanner.accept_cut()):
                 scanner.rewind(failed_at)
                 raise
 
-            scanner.rewind(self._name_position)
+            scanner.rewind(self._repair_position)
             if (yield from self._find_declared_name()):
                 yield from self._read_arguments_after_bad_head()
-            elif name in self._plan.tools:
+            elif first_name in self._plan.tools:
                 # The first try read a declared name, so a call is meant, but its arguments cannot be found.
-                self._name = name
-                self._start_call()
+                self._pending_name = first_name
+                self._report_start()
                 raise DoubtfulCallError from None
             else:
                 # It is no call, so go to where the first try failed. `take_until` moves forward if the search has ended
@@ -378,14 +413,14 @@ class CallReader:
                 raise
 
     def _find_declared_name(self) -> Reading[bool]:
-        """Consume a declared tool's name, if only punctuation and words from the heads of calls precede it."""
+        """Make a declared tool's name the pending one, if only punctuation and `_HEAD_WORDS` precede it."""
         scanner = self._scanner
         for _ in range(_MAX_HEAD_WORDS):
             yield from scanner.take(_PUNCTUATION)
             word = yield from scanner.take(_WORD)
             name = word.removeprefix("functions.")
             if name in self._plan.tools:
-                self._name = name
+                self._pending_name = name
                 return True
             if word not in _HEAD_WORDS:
                 break
@@ -395,23 +430,23 @@ class CallReader:
         """Skip punctuation, words such as "arguments" and control tokens until the arguments begin, and read them."""
         scanner = self._scanner
         self._under_grammar = False
-        # In the scanner's text, a control token is one character. Longer entries are tags that only contain one.
+        # `markup_starts` lists the format's control tokens, as one character each, and the starts of some longer tags.
         control_tokens = [(start,) for start in scanner.sentinels.markup_starts if len(start) == 1]
-        while not (yield from self._read_arguments(may_omit_tail=False)):
-            filler = _AFTER_NAME.match((yield from scanner.look(_HEAD_TEXT)))
+        while not (yield from self._try_read_arguments(may_omit_tail=False)):
+            filler = _FILLER.match((yield from scanner.look(_TEXT_BEFORE_ARGUMENTS)))
             skipped = scanner.advance(filler.end() if filler else 0)
             if skipped or (yield from scanner.accept(*control_tokens)):
                 continue
 
-            # There are no arguments. That is a valid call only if the model ends its turn here.
-            self._start_call()
+            # There are no arguments. That is a valid call only if the model ends its answer here.
+            self._report_start()
             if (yield from scanner.peek()) or scanner.cut_short:
                 raise DoubtfulCallError
             return
-        yield from self._end_markup()
+        yield from self._read_tail()
 
-    def _read_call(self, has_marker: bool) -> Reading[None]:
-        """Read a call from its name on."""
+    def _read_call_from_name(self, is_announced: bool) -> Reading[None]:
+        """Read a call's name, the rest of its head, its arguments and its tail."""
         scanner = self._scanner
         call_format = self._format
         name = (yield from scanner.take(_NAME_TEXT)).strip().removeprefix(call_format.name_prefix)
@@ -419,55 +454,57 @@ class CallReader:
             raise _NotACallError
         if call_format.numbered:
             name = _CALL_NUMBER.sub("", name)
-        self._set_name(name, must_be_declared=not has_marker)
+        self._accept_name(name, must_be_declared=not is_announced)
         if (yield from scanner.accept(scanner.pattern(call_format.id_marker))):
             yield from scanner.take(_NAME_TEXT)  # The model's own id for the call is ignored.
 
         if (yield from scanner.accept(('"', "/>"))):  # An empty XML element is a call without arguments.
-            self._start_call()
+            self._report_start()
         else:
             # Prose about a marker may end with a word that could be a name, so more evidence is needed.
             is_surely_name = (yield from scanner.accept(self._after_name)) or name in self._plan.tools
-            if not (yield from self._read_arguments(may_omit_tail=is_surely_name)):
+            if not (yield from self._try_read_arguments(may_omit_tail=is_surely_name)):
                 raise _NotACallError
-        yield from self._end_markup()
+        yield from self._read_tail()
 
-    def _read_arguments(self, *, may_omit_tail: bool) -> Reading[bool]:
-        """Report a call if its arguments or its end come next, and return whether they did.
+    def _try_read_arguments(self, *, may_omit_tail: bool) -> Reading[bool]:
+        """Open the pending call and copy its arguments, if they or the call's end come next. Return whether they did.
 
         With `may_omit_tail`, the end of the answer or the next block also ends a call that has no arguments.
         """
         scanner = self._scanner
         following = yield from scanner.skip_whitespace()
         # Python's syntax, as in `weather(city="Paris")`, counts only after a control token.
-        is_python_call = following == "(" and self._name_position is not None
+        is_python_call = following == "(" and self._may_repair
 
         reader: JsonReader | TaggedReader
         if following == "{" or is_python_call:
             reader = self._json
         elif self._tagged and (yield from self._tagged.at_parameter()):
             reader = self._tagged
-        elif (yield from scanner.at(self._tail, self._end)) or (may_omit_tail and (yield from self._at_block_end())):
-            self._start_call()
-            return True
-        else:
-            return False
+        else:  # There are no arguments, so this is a call only if it ends here.
+            at_closing_markup = yield from scanner.at(self._tail, self._end_marker)
+            call_ends = at_closing_markup or (may_omit_tail and (yield from self._at_block_end()))
+            if call_ends:
+                self._report_start()
+            return call_ends
 
-        call = self._start_call()
+        call = self._report_start()
         complete = yield from reader.copy_arguments(call, under_grammar=self._under_grammar)
-        self._end_arguments(complete)
+        if not complete:  # Otherwise the call stays open until its end is confirmed.
+            self._end_truncated_call()
         return True
 
-    def _end_markup(self) -> Reading[None]:
+    def _read_tail(self) -> Reading[None]:
         """Consume the rest of a call's markup, including surplus closing brackets before it."""
         scanner = self._scanner
-        fence_before_end = ("```", *self._end) if self._end else ()
+        fence_before_end = ("```", *self._end_marker) if self._end_marker else ()
         while (yield from scanner.accept(("}",), (")",), fence_before_end)):
             pass
         has_tail = yield from scanner.accept(self._tail)
         # If a limit ends the text here, this apparent end of the call may be a part of the last value.
         if has_tail and self._has_forgeable_tags and (yield from scanner.accept_cut()):
-            self._end_arguments(complete=False)
+            self._end_truncated_call()
         self._calls_end = scanner.position
 
     def _at_block_end(self) -> Reading[bool]:
@@ -477,30 +514,30 @@ class CallReader:
             return not scanner.cut_short
         return (yield from scanner.at(self.start))
 
-    def _read_json_calls(self, has_marker: bool) -> Reading[None]:
+    def _read_json_calls(self, is_announced: bool) -> Reading[None]:
         """Read one or more calls that are JSON objects, possibly in a list."""
         scanner = self._scanner
         is_list = yield from scanner.accept(("[",))
         yield from self._expect(("{",))
-        yield from self._read_json_call(has_marker)
+        yield from self._read_json_call(is_announced)
 
         # A strict tool's grammar covers further calls only in a list or without a marker. Elsewhere they are free text.
-        grammar_continues = is_list or not has_marker
+        grammar_continues = is_list or not is_announced
         while (yield from scanner.accept((",", "{"), (";", "{"), ("{",))):
             self._under_grammar = self._plan.fully_constrained or (self._under_grammar and grammar_continues)
-            self._expect_name(after_token=has_marker and self._start_is_token)
-            yield from self._read_json_call(has_marker)
+            self._reset_for_next_call(after_token=is_announced and self._start_is_token)
+            yield from self._read_json_call(is_announced)
         if is_list:
             yield from scanner.accept(("]",))
 
-    def _read_json_call(self, has_marker: bool) -> Reading[None]:
+    def _read_json_call(self, is_announced: bool) -> Reading[None]:
         """Read a call that is a JSON object, after its opening brace.
 
         The arguments are streamed, unless they precede the name or are wrapped in a string.
         """
         scanner = self._scanner
         is_reported = False
-        held_arguments = None
+        buffered_arguments = None
         while True:
             field = yield from self._read_quoted(_FIELD)
             yield from self._expect((":",))
@@ -508,17 +545,17 @@ class CallReader:
                 yield from scanner.take(_IGNORED_VALUE)
             elif is_reported:
                 raise DoubtfulCallError  # This field may belong to the arguments, which then ended too early.
-            elif field == "name" and self._name is None:
+            elif field == "name" and self._pending_name is None:
                 name = yield from self._read_quoted(_NAME_TEXT)
-                self._set_name(name, must_be_declared=self._plan.fully_constrained)
-            elif field not in ("arguments", "parameters") or held_arguments is not None:
+                self._accept_name(name, must_be_declared=self._plan.fully_constrained)
+            elif field not in ("arguments", "parameters") or buffered_arguments is not None:
                 raise _NotACallError
-            elif (yield from scanner.skip_whitespace()) == "{" and self._name is not None:
-                is_reported = yield from self._read_arguments(may_omit_tail=True)
+            elif (yield from scanner.skip_whitespace()) == "{" and self._pending_name is not None:
+                is_reported = yield from self._try_read_arguments(may_omit_tail=True)
                 self._calls_end = scanner.position
-                self._name_position = None  # The call is reported, so a later error must not start a repair.
+                self._repair_position = None  # The call is reported, so an error must not start a repair.
             else:  # The arguments precede the name, or are not an object.
-                held_arguments = yield from self._hold_arguments()
+                buffered_arguments = yield from self._buffer_arguments()
 
             has_comma = yield from scanner.accept((",",))
             if not has_comma or (yield from scanner.skip_whitespace()) == "}":
@@ -526,16 +563,16 @@ class CallReader:
 
         is_closed = yield from scanner.accept(("}",))
         if not is_reported:
-            if self._name is None or not is_closed:
+            if self._pending_name is None or not is_closed:
                 raise _NotACallError
             # Without a marker, an object that has only a name is more likely an answer than a call.
-            if held_arguments is None and not has_marker:
+            if buffered_arguments is None and not is_announced:
                 raise _NotACallError
-            yield from self._report_held(held_arguments or "{}")
-        self._name_position = None
-        yield from self._end_markup()
+            yield from self._report_buffered(buffered_arguments or "{}")
+        self._repair_position = None
+        yield from self._read_tail()
 
-    def _hold_arguments(self) -> Reading[str]:
+    def _buffer_arguments(self) -> Reading[str]:
         """Return the JSON of an object, of an object that is wrapped in a string, or of null."""
         scanner = self._scanner
         pieces = list[str]()
@@ -549,9 +586,9 @@ class CallReader:
         yield from self._expect(("null",))
         return "{}"
 
-    def _report_held(self, text: str) -> Reading[None]:
-        """Report a call whose arguments were held back, with the same checks as for any others."""
-        call = self._start_call()
+    def _report_buffered(self, text: str) -> Reading[None]:
+        """Report a call whose arguments were buffered, with the same checks as for any others."""
+        call = self._report_start()
         scanner = Scanner(self._scanner.sentinels)
         scanner.feed(text.strip() or "{}")
         scanner.close(cut_short=False)
@@ -579,16 +616,16 @@ class CallReader:
         if not (yield from self._scanner.accept(words)):
             raise _NotACallError
 
-    def _set_name(self, name: str, *, must_be_declared: bool) -> None:
+    def _accept_name(self, name: str, *, must_be_declared: bool) -> None:
         """Record the name of the next call, or raise `_NotACallError` if it is not acceptable as a tool's name."""
         if name not in self._plan.tools and (must_be_declared or not _PLAUSIBLE_NAME.fullmatch(name)):
             raise _NotACallError
-        self._name = name
+        self._pending_name = name
 
-    def _start_call(self) -> Arguments:
+    def _report_start(self) -> Arguments:
         """Complete the previous call, and report the start of the one whose name was read."""
-        name = self._name
-        self._name = None
+        name = self._pending_name
+        self._pending_name = None
         assert name is not None
         self._complete_call()
         self._listener.start_call(name)
@@ -596,34 +633,34 @@ class CallReader:
 
         tool = self._plan.tools.get(name)
         if tool is None:
-            self._call = Arguments(self._listener.arguments, schema={})
-            return self._call
+            self._open_call = Arguments(self._listener.arguments, schema={})
+            return self._open_call
 
         is_schema_enforced = self._under_grammar and (tool.strict or self._plan.fully_constrained)
         # A grammar leaves nothing to correct in JSON, but only the schema gives the values in tags their types.
         needs_types = self._tagged is not None or not is_schema_enforced
-        self._call = Arguments(self._listener.arguments, tool.schema if needs_types else {})
+        self._open_call = Arguments(self._listener.arguments, tool.schema if needs_types else {})
         if tool.strict and not is_schema_enforced and not self._dry_run:
             raise DoubtfulCallError  # The model has evaded the grammar, so the arguments may violate the schema.
-        return self._call
+        return self._open_call
 
-    def _end_arguments(self, complete: bool) -> None:
-        """End the call at once if its arguments are truncated. Otherwise it stays open until its end is confirmed."""
-        if not complete and self._call is not None:
-            self._end_call(complete=False)
+    def _end_truncated_call(self) -> None:
+        """End the open call, if there is one, without closing its JSON."""
+        if self._open_call is not None:
+            self._report_end(complete=False)
 
     def _complete_call(self) -> None:
         """Close the JSON of the open call, if there is one."""
-        if self._call is not None:
+        if self._open_call is not None:
             self._listener.arguments("}")
-            self._end_call(complete=True)
+            self._report_end(complete=True)
 
     def _retract_call(self) -> None:
         """End the open call, if there is one, so that no client can run it."""
-        if self._call is not None:
-            self._call.retract()
-            self._end_call(complete=False)
+        if self._open_call is not None:
+            self._open_call.retract()
+            self._report_end(complete=False)
 
-    def _end_call(self, *, complete: bool) -> None:
-        self._call = None
+    def _report_end(self, *, complete: bool) -> None:
+        self._open_call = None
         self._listener.end_call(complete=complete)

@@ -1,7 +1,7 @@
 """Find where an argument's value ends, in call formats that write each parameter between tags.
 
 Nothing in such a value is escaped, so it may contain the closing tag itself, and models also omit, repeat or misspell
-tags. `arguments.TaggedReader` calls `ValueEndFinder.copy` for each value. If the end is doubtful, which means
+tags. `TaggedReader` calls `ValueEndFinder.copy` for each value. If the end is doubtful, which means
 ambiguous, the call is reported as incomplete so that no client runs it.
 
 A value ends at a closing tag that closes nothing within the value, if more markup of the call follows. These examples

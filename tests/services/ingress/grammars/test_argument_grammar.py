@@ -20,7 +20,7 @@ from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.formats import CALL_FORMATS, CallFormat, find_markers
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.grammars.grammar import build_grammar
-from segue_ingress.grammars.schemas import STRING_FORMATS
+from segue_ingress.grammars.string_formats import STRING_FORMATS
 from tests.services.ingress.grammars.test_grammar import OWNER, ZOD, ZOD_VALUE, Owner, matcher_factory
 from tests.services.ingress.support.models import EOS, byte_level
 from tests.services.ingress.support.parsing import PLAIN_TAG, parse_tokens

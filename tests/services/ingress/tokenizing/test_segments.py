@@ -14,7 +14,7 @@ from tokenizers import AddedToken, Tokenizer, normalizers, pre_tokenizers
 
 from segue_ingress.conversation.messages import Conversation, Message, Tool, ToolCall
 from segue_ingress.errors import ApiError
-from segue_ingress.limits import PromptMeter, Reservation
+from segue_ingress.limits import MemoryReservation, PromptMeter
 from segue_ingress.sharing import Budget
 from segue_ingress.templates.jinja import JinjaTemplate
 from segue_ingress.tokenizing import segments
@@ -206,8 +206,10 @@ async def test_cached_ids_count_against_the_context(words: int) -> None:
     token_cache = TokenCache(bytes_per_scope=1 << 20, max_scopes=1)
     chat = Conversation([Message("user", "the " * words)])
     tokens = len((await build_chat_prompt(model, token_cache, SCOPE, chat)).ids)
-    await build_chat_prompt(model, token_cache, SCOPE, chat, PromptMeter(tokens, "", Reservation(Budget(1 << 30))))
+    await build_chat_prompt(
+        model, token_cache, SCOPE, chat, PromptMeter(tokens, "", MemoryReservation(Budget(1 << 30)))
+    )
     with pytest.raises(ApiError, match="context length"):
         await build_chat_prompt(
-            model, token_cache, SCOPE, chat, PromptMeter(tokens - 1, "", Reservation(Budget(1 << 30)))
+            model, token_cache, SCOPE, chat, PromptMeter(tokens - 1, "", MemoryReservation(Budget(1 << 30)))
         )

@@ -212,14 +212,14 @@ class Reader:
         size = await offload(lambda: measure_json(to_json(transcript.response)), inline=exchange.memory.is_small)
         exchange.memory.shrink_to(size.kept() + transcript.job.ByteSize())
         exchange.tenant_slot.close()
-        exchange.release_slot()
+        exchange.release_request_slot()
 
         await exchange.response.open_stream()
         wait_s = max(0.0, (transcript.job.deadline_ms - unix_ms()) / 1_000) + _LATE_ENDING_S
         try:
             await exchange.run_while_connected(self._send_all(wait_s))
         except (ApiError, TimeoutError):
-            exchange.response.connection.drop()
+            exchange.response.connection.evict()
             raise ClientDisconnectedError from None
         exchange.response.add_event(DONE)
         await exchange.response.end_stream()
