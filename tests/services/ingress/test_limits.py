@@ -24,8 +24,8 @@ from segue_ingress.openai.chat_fields import ChatBody
 from segue_ingress.openai.completions import CompletionBody
 from segue_ingress.sharing import Budget
 from segue_ingress.templates.model_files import ModelFiles
+from segue_ingress.tokenizing import pieces as pieces_module
 from segue_ingress.tokenizing import token_cache
-from segue_ingress.tokenizing import tokenizer as tokenizer_module
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import TIMEOUT_S, running
@@ -115,8 +115,9 @@ async def test_pieces_give_the_ids_of_the_whole_text(family: str, monkeypatch: p
         tokenizer.normalizer = normalizers.Prepend("▁")
     trainer = trainers.BpeTrainer(vocab_size=100, special_tokens=["<eos>"], show_progress=False)
     tokenizer.train_from_iterator([text], trainer)
-    monkeypatch.setattr(tokenizer_module, "_PIECE_CHARACTERS", 100)
-    monkeypatch.setattr(tokenizer_module, "_MAX_PIECE_BYTES", len(text))  # the text is refused unless it is cut
+    monkeypatch.setattr(pieces_module, "_PIECE_CHARACTERS", 100)
+    monkeypatch.setattr(pieces_module, "_MAX_PIECE_BYTES", len(text))  # the text is refused unless it is cut
+    monkeypatch.setattr(pieces_module, "_MAX_PIECE_CHARACTERS", len(text))
     assert await LocalTokenizer(ModelFiles(tokenizer)).encode(text) == tokenizer.encode(text).ids
 
 
@@ -207,7 +208,7 @@ async def test_silent_connections_are_dropped(folder: Path, monkeypatch: pytest.
 
 def test_a_full_token_cache_takes_only_what_it_needs_from_the_least_recently_used_tenants() -> None:
     cache = token_cache.TokenCache(bytes_per_scope=8 << 20, max_scopes=256)
-    piece = tokenizer_module.Piece(TokenIds.from_bytes(bytes(1 << 20)), length=1)
+    piece = pieces_module.Piece(TokenIds.from_bytes(bytes(1 << 20)), length=1)
     scopes = [token_cache.CacheScope(str(tenant), "m") for tenant in range(4)]
     for scope in scopes:
         for key in range(6):

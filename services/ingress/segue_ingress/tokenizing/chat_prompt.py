@@ -44,9 +44,10 @@ from segue_ingress.templates.control_tokens import MARK
 from segue_ingress.templates.images import REFERENCE, REFERENCE_START, images_of
 from segue_ingress.tokenizing.answers import match_reply, reply_digest
 from segue_ingress.tokenizing.inline_reasoning import extract_reasoning
+from segue_ingress.tokenizing.pieces import Piece
 from segue_ingress.tokenizing.segments import Segments, chain_digest, encode_segments
 from segue_ingress.tokenizing.token_cache import CacheScope, ScopeTable, TokenCache
-from segue_ingress.tokenizing.tokenizer import LocalTokenizer, ModelTokenizer, Piece
+from segue_ingress.tokenizing.tokenizer import LocalTokenizer, ModelTokenizer
 
 # Work within these limits takes a few milliseconds. `ModelTokenizer.run` is told that it is `small`, and sends it to a
 # child process in which it does not queue behind long prompts.

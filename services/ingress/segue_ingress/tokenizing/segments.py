@@ -49,8 +49,9 @@ from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_ingress.errors import bad_request, unavailable
 from segue_ingress.limits import PromptMeter
 from segue_ingress.templates.images import REFERENCE, reference
+from segue_ingress.tokenizing.pieces import Piece, Span
 from segue_ingress.tokenizing.token_cache import CacheScope, ScopeTable, TokenCache
-from segue_ingress.tokenizing.tokenizer import ModelTokenizer, Piece, Span
+from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 
 _MAX_SEGMENTS = 1 << 14  # Lookups run on the event loop. The rest of a text becomes one long segment.
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from segue_ingress.conversation.messages import TurnTokens
-from segue_ingress.tokenizing.tokenizer import Piece
+from segue_ingress.tokenizing.pieces import Piece
 
 Entry = TypeVar("Entry", Piece, TurnTokens)
 

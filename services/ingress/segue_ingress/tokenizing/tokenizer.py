@@ -4,18 +4,10 @@ The model's files are untrusted, so there are two classes. Requests use a `Model
 such as the stop ids. For any real work it sends a step, which is one function call, to a `LocalTokenizer` in a child
 process (`isolated_tokenizer`).
 
-The `tokenizers` library needs over a hundred bytes of memory per input byte. A long text is therefore encoded in pieces
-of about 16,000 characters, and only until it exceeds the context:
+A text is encoded in pieces of about 16,000 characters, to bound the memory (`pieces`). A `Span` is a range of the text
+that is still to be encoded, and a `Piece` has the ids and the length of one part that has been encoded.
 
-    text      ... the quick brown| fox jumps over ...     A piece ends at a word break that no token crosses.
-    piece 1   ... the quick brown
-    piece 2           quick brown  fox jumps over ...     The ids of the overlap "quick brown" are dropped.
-
-The overlap is needed because some tokenizers prepend a space to their input. A `Span` is a range of characters that is
-still to be encoded, and a `Piece` is the result for the first 16,000 or so of them.
-
-While it loads, `LocalTokenizer` also derives the stop ids, the BOS ids and the special tokens at which a text can be
-split, and tests where the chat template writes stop tokens.
+`LocalTokenizer` derives the plain data once, while it loads the model's files.
 """
 
 from __future__ import annotations
@@ -24,21 +16,22 @@ import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import Any, NamedTuple, TypeVar, cast
-
-from tokenizers import AddedToken
+from typing import Any, TypeVar, cast
 
 from segue.images import ImageRule, TextOnly
 from segue.token_ids import TokenIds
 from segue_ingress.conversation.formats import CALL_FORMATS, REASONING_FORMATS, ReasoningFormat
-from segue_ingress.conversation.messages import Conversation, Message, Role, Tool, ToolCall
-from segue_ingress.errors import ApiError, bad_request
+from segue_ingress.conversation.messages import Conversation, Message, Role, Tool
+from segue_ingress.errors import ApiError
 from segue_ingress.limits import PromptMeter
 from segue_ingress.templates.chat_template import ChatTemplate, FormatReason
-from segue_ingress.templates.control_tokens import ControlTokens, trie_pattern
+from segue_ingress.templates.control_tokens import ControlTokens
 from segue_ingress.templates.jinja import InvalidTemplateError, TemplateRenderError
 from segue_ingress.templates.model_files import BundleError, ModelFiles
 from segue_ingress.tokenizing.detokenizer import TokenBytes, UnsupportedDecoderError
+from segue_ingress.tokenizing.pieces import Excerpt, Piece, Span, encode_batch, next_excerpts
+from segue_ingress.tokenizing.split_tokens import compile_split_pattern
+from segue_ingress.tokenizing.stop_probes import StopProbe
 
 T = TypeVar("T")
 
@@ -47,61 +40,8 @@ _TURN_END_TOKENS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>", "<|eom_id|>")
 _MAX_BOS_IDS = 16
 _TAG_BRACKETS = ("<>", "[]", "｜｜")  # The first and the last character of a tag.
 
-_PIECE_CHARACTERS = 16_384  # A piece ends at the first safe word break after this length.
-_MAX_CACHED_PIECE_CHARACTERS = _PIECE_CHARACTERS + 2_048
-_MAX_PIECE_BYTES = 256 << 10  # A text that has no word break for this long is refused.
-_OVERLAP_CHARACTERS = 256
-
-_SMALL_CHARACTERS = 8_192  # The size of a small step, which is about 2 ms of encoding.
-_SPAN_CHARACTERS = 64  # The fixed cost of a span equals that of encoding this many characters.
-# The work of a large step. Sending one takes about ten iterations of the event loop, so it encodes several pieces.
-_STEP_CHARACTERS = 131_072
-
-# The ingress's own process compiles and matches the split pattern, so a tokenizer must not make either slow.
-_MAX_SPLIT_TOKEN_CHARACTERS = 64
-_MAX_SPLIT_TOKENS = 4_096
-# A space after anything visible, or ASCII or CJK punctuation after a letter or digit.
-_WORD_END = re.compile(r'(?<=\S) |(?<=[^\W_])[\t\r\n,.;:"<+\u3001\u3002\uff0c]')
-
-
-class Piece(NamedTuple):
-    """The ids that stand for `length` characters of a text."""
-
-    ids: TokenIds
-    length: int
-
-    @property
-    def is_cacheable(self) -> bool:
-        """Whether the piece lies within the text that its cache key hashes, which is the default `surroundings`."""
-        return self.length < _MAX_CACHED_PIECE_CHARACTERS
-
-
-class Span(NamedTuple):
-    """The characters from `start` to `end` of a text, which are still to be encoded.
-
-    The text is tokenized as if it began at `origin`. A new span has `origin == start`. As pieces are encoded, `start`
-    advances and `origin` stays, so the text between the two can serve as overlap.
-    """
-
-    origin: int
-    start: int
-    end: int
-
-    def after(self, piece: Piece) -> Span:
-        """Return the rest of the span after its first piece."""
-        return Span(self.origin, self.start + piece.length, self.end)
-
-    def surroundings(self, length: int = _MAX_CACHED_PIECE_CHARACTERS) -> tuple[int, int]:
-        """Return the start and end of the text on which the pieces within the next `length` characters depend.
-
-        That is those characters and 256 more on each side, but nothing before `origin` or after `end`:
-
-        >>> Span(origin=0, start=1_000, end=2_100).surroundings(length=1_000)
-        (744, 2100)
-        """
-        first = self.start - _OVERLAP_CHARACTERS
-        last = self.start + length + _OVERLAP_CHARACTERS
-        return max(self.origin, first), min(self.end, last)
+_SMALL_CHARACTERS = 8_192  # Encoding this many characters takes about 2 ms, and still counts as a small step.
+_SPAN_COST_CHARACTERS = 64  # The fixed cost of a span equals that of encoding this many characters.
 
 
 @dataclass(kw_only=True, eq=False)
@@ -165,6 +105,10 @@ class ModelTokenizer:
     async def encode(self, text: str, meter: PromptMeter | None = None) -> TokenIds:
         """Return the token ids of `text` without adding special tokens.
 
+        Args:
+            text: The text.
+            meter: Receives the number of tokens after each step, and so stops a prompt that exceeds the context early.
+
         Raises:
             ApiError: If `meter` rejects more tokens, or the text cannot be cut into pieces (400).
         """
@@ -177,34 +121,24 @@ class ModelTokenizer:
         Raises:
             ApiError: As `encode`.
         """
-        pieces: list[list[Piece]] = [[] for _ in spans]
-        # The text that is left of each span, with the list that receives its pieces.
-        waiting = deque((span, found) for span, found in zip(spans, pieces, strict=True) if span.start < span.end)
-        small = sum(span.end - span.start + _SPAN_CHARACTERS for span in spans) <= _SMALL_CHARACTERS
-        while waiting:
-            # Send only the text that this step can reach. Its last piece may run on past `_STEP_CHARACTERS`. Each
-            # window is an excerpt of the text, and the offset in that excerpt at which the span starts.
-            windows = []
-            characters_left = _STEP_CHARACTERS
-            for span, _ in waiting:
-                first, last = span.surroundings(characters_left + _MAX_PIECE_BYTES)
-                windows.append((text[first:last], span.start - first))
-                characters_left -= span.end - span.start
-                if characters_left <= 0:
-                    break
-
+        pieces_per_span: list[list[Piece]] = [[] for _ in spans]
+        # The text that is left of each span, with the span's index.
+        unfinished = deque((index, span) for index, span in enumerate(spans) if span.start < span.end)
+        small = sum(span.end - span.start + _SPAN_COST_CHARACTERS for span in spans) <= _SMALL_CHARACTERS
+        while unfinished:
+            excerpts = next_excerpts(text, (span for _, span in unfinished))
             max_tokens = None if meter is None else meter.max_context - meter.tokens
-            new_pieces = await self.run(LocalTokenizer.encode_pieces, windows, max_tokens, small=small)
+            new_pieces = await self.run(LocalTokenizer.encode_pieces, excerpts, max_tokens, small=small)
             if meter is not None:
                 meter.add(sum(len(piece.ids) for piece in new_pieces))
 
             # The pieces come in order, so each continues the first span that is not finished.
             for piece in new_pieces:
-                span, found = waiting.popleft()
-                found.append(piece)
+                index, span = unfinished.popleft()
+                pieces_per_span[index].append(piece)
                 if span.start + piece.length < span.end:
-                    waiting.appendleft((span.after(piece), found))
-        return pieces
+                    unfinished.appendleft((index, span.after(piece)))
+        return pieces_per_span
 
     async def encode_prompt(self, text: str, meter: PromptMeter | None = None) -> TokenIds:
         """Encode a completion prompt, prepending the model's BOS token unless the text already starts with it."""
@@ -228,7 +162,9 @@ class LocalTokenizer(ModelTokenizer):
 
     Attributes:
         backend: The tokenizer of the `tokenizers` library.
-        control_tokens: The added tokens that only the chat template may write.
+        control_tokens: The added tokens that only the chat template may write, such as `<|im_end|>`. Where a client
+            has written one, the rendered text has an escape character in it. `control_tokens.encode` encodes such a
+            token as ordinary characters, and is otherwise `backend.encode` without added special tokens.
         template: The chat template, if the model has one.
         roles_after_stop: Has "user" if the template writes a stop token between an answer and a user message after it,
             and "tool" if it writes one between a call and its result.
@@ -269,26 +205,18 @@ class LocalTokenizer(ModelTokenizer):
             bos_ids=self._find_bos_ids(files),
             stop_ids=tuple(sorted(files.eos_ids)),
             chat_stop_ids=tuple(sorted(files.eos_ids | turn_end_ids)),
-            split_pattern=_split_pattern([added[i] for i in sorted(added)]),
+            split_pattern=compile_split_pattern([added[i] for i in sorted(added)]),
             image_rule=None if isinstance(images, TextOnly) else images,
             text_only_reason=images.reason if isinstance(images, TextOnly) else "",
             run_step=self._run_here,
         )
 
-        # `answers.match_reply` takes a stop token for the end of a rendered answer. Render some short conversations to
-        # learn where this template writes one.
-        call = ToolCall(id="123456789", name="probe", arguments='{"x": "probe-call"}')
-        text_reply = Message("assistant", "probe-text")
-        call_reply = Message("assistant", tool_calls=(call,))
-        mixed_reply = Message("assistant", "probe-text", tool_calls=(call,))
-        question = Message("user", "probe-next")
-        result = Message("tool", "probe-next", tool_call_id=call.id)
         self.roles_after_stop: set[Role] = set()
-        if all(self._probe_stop(text_reply, question, after="probe-text", before="probe-next")):
-            self.roles_after_stop.add("user")
-        if all(self._probe_stop(call_reply, result, after="probe-call", before="probe-next")):
-            self.roles_after_stop.add("tool")
-        self.stops_before_calls = any(self._probe_stop(mixed_reply, result, after="probe-text", before="probe-call"))
+        self.stops_before_calls = False
+        if self.template is not None and self.split_pattern is not None:
+            probe = StopProbe(self.template, special_tokens=self.split_pattern, is_stop=self._is_chat_stop)
+            self.roles_after_stop = probe.roles_after_stop()
+            self.stops_before_calls = probe.stops_before_calls()
 
     def metadata(self) -> dict[str, Any]:
         """Return the plain data from which another process builds a `ModelTokenizer`."""
@@ -297,73 +225,12 @@ class LocalTokenizer(ModelTokenizer):
     async def _run_here(self, step: Callable[..., T], arguments: tuple[object, ...], _small: bool) -> T:
         return step(self, *arguments)
 
-    def encode_pieces(self, windows: Sequence[tuple[str, int]], max_tokens: int | None) -> list[Piece]:
-        """Encode pieces in order, until one step's work is done or they exceed `max_tokens`.
+    def encode_pieces(self, excerpts: Sequence[Excerpt], max_tokens: int | None) -> list[Piece]:
+        """Run one step of `encode_spans`. `max_tokens` still fit into the context, or None if there is no limit."""
+        return encode_batch(self.control_tokens.encode, excerpts, max_tokens)
 
-        Args:
-            windows: Texts, each with the position at which to begin. The text before it is only overlap.
-            max_tokens: The number of tokens that still fit into the context, if that is limited.
-        """
-        pieces = []
-        characters = 0
-        tokens = 0
-        for text, start in windows:
-            while start < len(text):
-                piece = self._encode_piece(text, start)
-                pieces.append(piece)
-                start += piece.length
-                characters += piece.length
-                tokens += len(piece.ids)
-                exceeds_context = max_tokens is not None and tokens > max_tokens
-                if exceeds_context or characters >= _STEP_CHARACTERS:
-                    return pieces
-        return pieces
-
-    def _encode_piece(self, text: str, start: int) -> Piece:
-        end = self._piece_end(text, start)
-        if end - start > _MAX_PIECE_BYTES or len(text[start:end].encode(errors="surrogatepass")) > _MAX_PIECE_BYTES:
-            raise bad_request(
-                f"The prompt runs for about {_MAX_PIECE_BYTES} bytes or more without a word break, which is too long "
-                "to tokenize. Shorten it, or send token ids.",
-                code="context_length_exceeded",
-            )
-
-        overlap = text[max(0, start - _OVERLAP_CHARACTERS) : start]
-        overlap_tokens = len(self.control_tokens.encode(overlap)) if overlap else 0
-        ids = self.control_tokens.encode(overlap + text[start:end])
-        return Piece(TokenIds(ids[overlap_tokens:]), end - start)
-
-    def _piece_end(self, text: str, start: int) -> int:
-        """Return the first safe cut after a piece's usual length, or the text's end if none is in reach."""
-        position = start + _PIECE_CHARACTERS
-        while match := _WORD_END.search(text, position, start + _MAX_PIECE_BYTES):
-            # A cut is safe if the text after it does not change the ids before it.
-            cut = match.start()
-            before = text[max(0, cut - _OVERLAP_CHARACTERS) : cut]
-            after = text[cut : cut + _OVERLAP_CHARACTERS]
-            ids = self.control_tokens.encode(before)
-            if self.control_tokens.encode(before + after)[: len(ids)] == ids:
-                return cut
-            position = cut + 4 * _OVERLAP_CHARACTERS  # This keeps the checks cheaper than encoding the piece.
-        return len(text)
-
-    def _probe_stop(self, reply: Message, following: Message, *, after: str, before: str) -> list[bool]:
-        """Return whether the template writes a stop token between the words `after` and `before` of these messages.
-
-        The conversation is rendered without tools and then with a tool. The list has one result for each rendering that
-        the template does not refuse, so it may be empty.
-        """
-        if self.template is None or self.split_pattern is None:
-            return [False]
-        found = []
-        for tools in ([], [Tool("probe")]):
-            try:
-                text = self.template.render(Conversation([Message("user", "?"), reply, following], tools))
-            except (TemplateRenderError, ApiError):
-                continue
-            between = self.split_pattern.findall(text.partition(after)[2].rpartition(before)[0])
-            found.append(any(self.control_tokens.ids.get(token) in self.chat_stop_ids for token in between))
-        return found
+    def _is_chat_stop(self, token: str) -> bool:
+        return self.control_tokens.ids.get(token) in self.chat_stop_ids
 
     def _find_bos_ids(self, files: ModelFiles) -> list[int]:
         """Return the ids that the post-processor prepends, or the BOS token if only `add_bos_token` requests it."""
@@ -400,36 +267,3 @@ def _decode(tokenizer: LocalTokenizer, ids: list[int]) -> str:
 
 def _token_strings(tokenizer: LocalTokenizer, ids: Sequence[int]) -> list[str | None]:
     return [tokenizer.backend.id_to_token(token) for token in ids]
-
-
-def _split_pattern(added: Sequence[AddedToken]) -> re.Pattern[str] | None:
-    """Return a pattern for the special tokens that are safe split points, or None if there are none.
-
-    The library splits a text at special tokens before any other step. Tokenizing the two sides separately therefore
-    gives the same ids, provided that matching the special token does not depend on the text before it.
-    """
-    safe = [token.content for token in added if _matches_in_any_context(token)][:_MAX_SPLIT_TOKENS]
-
-    # A token is not safe after all if an excluded token can hide it from the library. For example, `<a>` is hidden by
-    # `x<a>y`, which contains it, and by `x<`, which overlaps its start. A token that is excluded for this reason may in
-    # turn hide others, so repeat until no more are excluded.
-    #
-    # Safe tokens may overlap each other, because the pattern prefers the leftmost match just as the library does.
-    excluded = {token.content for token in added} - set(safe)
-    while excluded:
-        suffixes = {text[i:] for text in excluded for i in range(1, len(text))}
-        interiors = "\0".join(text[1:] for text in excluded)
-        contained = {text for text in safe if text in interiors}
-        overlapped = {text for text in safe if any(text[: i + 1] in suffixes for i in range(len(text)))}
-        excluded = contained | overlapped
-        safe = [text for text in safe if text not in excluded]
-    return re.compile(trie_pattern(safe)) if safe else None
-
-
-def _matches_in_any_context(token: AddedToken) -> bool:
-    """Return whether an added token is short and special, and is matched whatever text precedes it."""
-    if not token.special or len(token.content) > _MAX_SPLIT_TOKEN_CHARACTERS:
-        return False
-    if token.normalized or token.lstrip or token.single_word:
-        return False
-    return not re.match(r"[\w\s]", token.content)  # The token before it may strip spaces, or need a word's end.

@@ -2,7 +2,8 @@
 
 `ModelDirectory` polls the catalog for that list. Request handlers call `find` to get a model together with its
 tokenizer, which `tokenizer_cache` loads from the bundle. A `BundleRef` has two hashes: `digest` identifies the whole
-bundle, and `tokenizer` is the digest of the tokenizer that its workers use.
+bundle, and `tokenizer` is the digest of the tokenizer that its workers use. A bundle is usable only if the tokenizer in
+it has that digest.
 
 A model stays listed when its workers are gone, so that a request for it can make an autoscaler start one.
 """
@@ -33,7 +34,7 @@ from segue_ingress.upstream.tokenizer_cache import RETRY_FETCH_S, LoadError, Tok
 
 _RPC_TIMEOUT_S = 2.0
 _REFRESH_INTERVAL_S = 3.0
-_MIN_ON_DEMAND_INTERVAL_S = 0.5
+_MIN_ON_DEMAND_INTERVAL_S = 0.5  # A request for an unknown name causes a refresh only if the last is this old.
 
 log = get_logger(__name__)
 
@@ -71,7 +72,7 @@ class ServedModel(ListedModel):
     """The digest of the tokenizer's bundle."""
 
     def cache_scope(self, tenant_id: str) -> CacheScope:
-        """Return the tenant's part of the token cache, whose ids are valid for only one tokenizer."""
+        """Return the tenant's part of the cache of tokenized text, whose ids are valid for only one tokenizer."""
         return CacheScope(tenant_id, self.name, self.tokenizer.digest)
 
 
@@ -107,7 +108,7 @@ class ModelDirectory:
             StartError: If the catalog stays unavailable for `timeout_s`.
         """
         try:
-            await wait_for_dependency("the catalog", self._fetch, (_CatalogUnavailableError,), timeout_s)
+            await wait_for_dependency("the catalog", self._refresh_or_raise, (_CatalogUnavailableError,), timeout_s)
         except _CatalogUnavailableError as error:
             raise StartError(
                 f"catalog unavailable at {catalog_address} after {timeout_s:g} s ({error})",
@@ -145,9 +146,10 @@ class ModelDirectory:
         self._tokenizers.start_loading(model.bundles[0].digest)
 
         # While the preferred bundle loads, requests keep using a bundle that is loaded.
-        loaded_first = sorted(model.bundles, key=lambda bundle: not self._tokenizers.is_loaded(bundle.digest))
+        loaded = [bundle for bundle in model.bundles if self._tokenizers.is_loaded(bundle.digest)]
+        not_loaded = [bundle for bundle in model.bundles if not self._tokenizers.is_loaded(bundle.digest)]
         failures = []
-        for bundle in loaded_first:
+        for bundle in loaded + not_loaded:
             try:
                 tokenizer = await self._tokenizers.get(bundle.digest)
             except LoadError as error:
@@ -155,21 +157,28 @@ class ModelDirectory:
                 continue
             if tokenizer.digest.hex() == bundle.tokenizer:
                 vocab_size = model.vocab_size or tokenizer.vocab_size  # The catalog's is 0 if it is not known.
-                fields: dict[str, Any] = vars(model) | {"vocab_size": vocab_size}
-                return ServedModel(**fields, tokenizer=tokenizer, bundle=bundle.digest)
+                listed_fields: dict[str, Any] = vars(model) | {"vocab_size": vocab_size}
+                return ServedModel(**listed_fields, tokenizer=tokenizer, bundle=bundle.digest)
             failures.append("its workers use another tokenizer than they published")
         raise model_unusable(model.name, failures[0])
 
     async def wait_for_worker(self, name: str, timeout_s: float) -> None:
-        """Wait at most `timeout_s` until a model has a worker, or a bundle that is loaded. Raises as `find_listed`."""
+        """Wait until another `find` may succeed, after one has failed for a model without workers.
+
+        A worker publishes its bundle when it starts. The wait therefore ends when the model has a worker or a loaded
+        bundle, or after about `timeout_s`.
+
+        Raises:
+            ApiError: 404 if the model is no longer served.
+        """
         give_up_at = time.monotonic() + timeout_s
         tokenizers = self._tokenizers
         while time.monotonic() < give_up_at:
             model = await self.find_listed(name)
             if any(tokenizers.is_loaded(bundle.digest) for bundle in model.bundles):
                 return
-            # A failed fetch is not repeated for `RETRY_FETCH_S`. Sleeping that long even if the model has a worker now
-            # lets the caller fetch the bundle that this worker has published.
+            # Sleep even if the model has a worker now. The tokenizer cache does not repeat a failed fetch within
+            # `RETRY_FETCH_S`, so an earlier `find` could fail without asking for the newly published bundle.
             await asyncio.sleep(RETRY_FETCH_S)
             if model.has_workers:
                 return
@@ -200,12 +209,13 @@ class ModelDirectory:
         return self._models[served_name]
 
     async def _refresh(self) -> None:
+        """Fetch the model list, or keep the present one if the catalog is unavailable."""
         try:
-            await self._fetch()
+            await self._refresh_or_raise()
         except _CatalogUnavailableError as error:
             log.debug("catalog unavailable", error=str(error))
 
-    async def _fetch(self) -> None:
+    async def _refresh_or_raise(self) -> None:
         try:
             call = self._stub.ListModels(ListModelsRequest(), timeout=_RPC_TIMEOUT_S)
             response: ListModelsResponse = await checked_response(call, "catalog")
@@ -219,28 +229,30 @@ class ModelDirectory:
 
     def _update(self, response: ListModelsResponse) -> None:
         """Replace the model list, and bring the aliases, the loaded tokenizers and the gauges in line with it."""
-        by_fingerprint = {model.fingerprint: model for model in response.models}
+        # The catalog's `models` are variants, and each of its `names` lists the fingerprints of one model's variants.
+        by_fingerprint = {variant.fingerprint: variant for variant in response.models}
         served = {}
-        for name in response.names:
+        for entry in response.names:
             variants = [
-                by_fingerprint[fingerprint] for fingerprint in name.fingerprints if fingerprint in by_fingerprint
+                by_fingerprint[fingerprint] for fingerprint in entry.fingerprints if fingerprint in by_fingerprint
             ]
-            if not variants or not name.bundles:
+            if not variants or not entry.bundles:
                 continue
-            previous = self._models.get(name.name)
-            served[name.name] = ListedModel(
-                name=name.name,
-                max_context=max(model.max_context for model in variants),
-                vocab_size=max(model.vocab_size for model in variants),
-                fingerprints=tuple(model.fingerprint for model in variants),
-                bundles=tuple(name.bundles),
-                aliases=tuple(sorted({alias for bundle in name.bundles for alias in bundle.aliases})),
-                non_preemptible_features=frozenset(name.non_preemptible_features),
-                has_workers=name.has_workers,
+            previous = self._models.get(entry.name)
+            served[entry.name] = ListedModel(
+                name=entry.name,
+                max_context=max(variant.max_context for variant in variants),
+                vocab_size=max(variant.vocab_size for variant in variants),
+                fingerprints=tuple(variant.fingerprint for variant in variants),
+                bundles=tuple(entry.bundles),
+                aliases=tuple(sorted({alias for bundle in entry.bundles for alias in bundle.aliases})),
+                non_preemptible_features=frozenset(entry.non_preemptible_features),
+                has_workers=entry.has_workers,
                 first_seen_s=previous.first_seen_s if previous is not None else int(time.time()),
             )
 
-        without_workers = {name.name for name in response.names if not name.has_workers}
+        # `ModelNames` resolves a name or an alias to a model. Log each conflict between them only when it is new.
+        without_workers = {entry.name for entry in response.names if not entry.has_workers}
         names = ModelNames({model.name: model.aliases for model in served.values()}, without_workers)
         for conflict in sorted(names.conflicts - self._names.conflicts):
             log.warning("a model's alias is ignored, because another model has that name", **conflict._asdict())
@@ -249,7 +261,7 @@ class ModelDirectory:
         self._names = names
         self.on_models(served.keys())
         model_by_digest = {bundle.digest: model.name for model in served.values() for bundle in model.bundles}
-        self._tokenizers.follow(model_by_digest)  # This loads new bundles, and unloads those that are no longer listed.
+        self._tokenizers.set_listed(model_by_digest)  # This loads new bundles, and unloads idle unlisted ones.
         self.counters.served = len(served)
         self.counters.broken = sum(1 for model in served.values() if self._has_broken_bundle(model))
 

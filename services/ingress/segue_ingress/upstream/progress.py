@@ -3,7 +3,7 @@
 `router_client` sends each `Progress.submission` to a router, and passes the tokens that come back to `Progress.add`.
 Most answers need one submission. There are two reasons for another:
 
-- The router was lost, or refused the request. The rest of the same slice goes to another router.
+- The submission failed, for example because the router was lost. The rest of the same slice is submitted again.
 - The ingress ended a slice early, to close reasoning that is over its thinking budget or to throttle the answer to the
   tenant's token limit. The next slice follows.
 
@@ -17,7 +17,7 @@ Either way, the new submission's input is the prompt plus the tokens so far. Her
 >>> list(request.tokens), request.output_start, request.max_new_tokens
 ([10, 11, 20, 21], 2, 3)
 
-The next router knows nothing of the first attempt, and calls its own attempt 1 too. The client sees attempts 1 and 2:
+Each router of a slice starts from the same attempt number, so the next one reports 1 too. The client sees 1 and 2:
 
 >>> resumed = AttemptReport(attempt=1, worker="b", resumed_at=2)
 >>> progress.add(TokensDelivery(index=2, tokens=[22, 23, 24], started=[resumed]))
@@ -49,11 +49,11 @@ class _AttemptLog:
     it. It reports only attempts that deliver tokens, so a declined offer leaves a gap. The log therefore keeps its own
     count, which grows by as much as the router's number has grown:
 
-        event                                          router's number    log's count
-        worker a delivers                              1                  1
-        a is lost, b declines, c delivers              3                  3
-        the router is lost, and d delivers             1                  4
-        the next slice continues on d                  2                  4 (no new report)
+        event                                    `last_attempt`    router's number    log's count
+        worker a delivers                        0                 1                  1
+        a is lost, b declines, c delivers        0                 3 (+2)             3
+        the router is lost, and d delivers       0                 1 (+1 from 0)      4
+        the next slice continues on d            1                 2                  4 (no new report)
 
     Attributes:
         reports: One for each attempt, in order. Their `attempt` is the log's count.
@@ -71,14 +71,17 @@ class _AttemptLog:
         new_attempts = report.attempt - self._router_number
         self._router_number = report.attempt
 
-        previous = self.reports[-1] if self.reports else AttemptReport()
-        is_same_process = bool(self.reports) and (previous.worker, previous.epoch) == (report.worker, report.epoch)
-        if starts_later_slice and is_same_process:
-            return  # Nothing has failed or moved, so the client sees one attempt that goes on.
+        count_so_far = 0
+        if self.reports:
+            previous = self.reports[-1]
+            is_same_process = (previous.worker, previous.epoch) == (report.worker, report.epoch)
+            if starts_later_slice and is_same_process:
+                return  # Nothing has failed or moved, so the client sees one attempt that goes on.
+            count_so_far = previous.attempt
 
         counted = AttemptReport()
         counted.CopyFrom(report)
-        counted.attempt = previous.attempt + new_attempts
+        counted.attempt = count_so_far + new_attempts
         self.reports.append(counted)
 
     def resubmit_slice(self) -> None:
@@ -93,12 +96,20 @@ class _AttemptLog:
 class Progress:
     """The state of one answer across slices and router failovers.
 
+    When a submission ends, the next one is prepared by the method for that case:
+
+        the slice has all its tokens             `next_slice`, then optionally `insert` and `limit_slice`
+        tokens have arrived beyond a limit       `take_back`, which finishes the slice
+        the route to the router has broken       `router_lost`
+        the router has refused the request       `router_refused`
+        a worker could not read an image         `replace_prompt`
+
     Args:
         request: The request without its `tokens`, which are slow to copy between messages. Its `output_start` is the
             length of the prompt.
         prompt: The prompt's tokens.
-        admitted: Whether this is a later one of the `n` choices of a client's request. A router must then not refuse
-            it for overload, because the request as a whole has been admitted.
+        admitted: Exempts the answer from the routers' refusals for overload. It is set for all but the first of the
+            `n` choices of a client's request, so that the request is not refused after a part of it has run.
 
     Attributes:
         received_at: When the ingress received the request, by `time.monotonic`.
@@ -109,7 +120,7 @@ class Progress:
         routers_used: One plus the number of failovers.
         stopped: Whether the output has ended for a reason that its tokens do not show, such as a stop string.
         submitted: Whether the request was sent to a router.
-        shed: Whether a router refused the request because the workers are full or the model has no worker.
+        shed: Whether the request has failed because the workers are full or the model has no worker.
     """
 
     def __init__(self, request: GenerationRequest, prompt: TokenIds, *, admitted: bool = False) -> None:
@@ -131,8 +142,9 @@ class Progress:
         self._slice_start = 0
         self._slice_end = request.max_new_tokens
         self._interrupted = False  # Whether the current slice has lost a router in the middle of the stream.
-        self._abandoned_submissions = 0  # Those that the ingress has given up in `take_back` or `retry`.
-        # Set once the input includes generated tokens. From then on, a router's cache hits are not the prompt's.
+        self._abandoned_submissions = 0  # The count of calls to `take_back` and `replace_prompt`.
+        # The client is told how much of its prompt was cached. Once a submission's input includes generated tokens,
+        # its cache hits describe the answer's own earlier work, so `usage` keeps the hits that it has.
         self._cache_hits_are_final = False
 
     @property
@@ -185,7 +197,7 @@ class Progress:
         request.interrupted = self._interrupted  # Routers serve an interrupted stream before its tenant's others.
         request.weights_hash = self.weights_hash
         if self._abandoned_submissions:
-            # A router refuses the id of a submission whose cancellation it has not yet read.
+            # The router may still know the abandoned submission, and would refuse its id as a duplicate.
             request.request_id += f"-r{self._abandoned_submissions}"
         if self._slice_start > 0 and self.attempts:
             # The previous slice's worker has the answer's KV cache.
@@ -241,8 +253,8 @@ class Progress:
         """Prepare for deliveries from the next router. A refusal does not count as a failover."""
         self._prepare_resubmission()
 
-    def retry(self, prompt: TokenIds) -> None:
-        """Prepare to submit the slice again after a router has failed it, with a prompt that may have changed."""
+    def replace_prompt(self, prompt: TokenIds) -> None:
+        """Prepare to submit the slice again after images were lost, with a prompt in which notes may replace them."""
         self.prompt = prompt
         self.request.output_start = len(prompt)
         self._abandoned_submissions += 1
@@ -255,9 +267,8 @@ class Progress:
     # Ending one slice and beginning the next
 
     def limit_slice(self, tokens: int) -> None:
-        """End the slice that is about to begin after at most this many tokens. 0 sets no limit."""
-        if tokens:
-            self._slice_end = min(self._slice_end, len(self.delivered) + tokens)
+        """End the slice that is about to begin after at most this many tokens."""
+        self._slice_end = min(self._slice_end, len(self.delivered) + tokens)
 
     def take_back(self, tokens: int) -> None:
         """Forget this many of the last tokens, and end the slice before them. The caller cancels the submission.
@@ -288,7 +299,7 @@ class Progress:
         self._slice_start = len(self.delivered)
         return self.delivered[start:]
 
-    def resume(self, tokens: Sequence[int], fingerprint: str, weights_hash: str) -> None:
+    def take_over(self, tokens: Sequence[int], fingerprint: str, weights_hash: str) -> None:
         """Continue a background response after the tokens that it already has, perhaps from another ingress.
 
         The submission is a later slice and not an interrupted stream. Routers serve interrupted streams first, so all

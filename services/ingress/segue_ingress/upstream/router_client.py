@@ -15,13 +15,20 @@ The answer's `Progress` keeps those tokens and builds the submissions. The loops
     finished          the whole answer has all its tokens, or has been `stopped`
     stopped           set here if the answer ends for a reason that its tokens do not show, such as a stop string
     submitted         set here once a router has been sent the request
-    shed              set here if the request is refused for lack of capacity or workers, for the autoscaler's metrics
+    shed              set here if the request fails for lack of capacity or workers, for the autoscaler's metrics
+
+A submission that fails raises `ApiError`, which ends the answer, or one of these:
+
+    _RouterLostError      Submit the rest again, preferably to another router.
+    _RouterRefusedError   Ask the other routers, as `_Failover` describes.
+    _RouterFullError      Fail with an overload error, or wait and submit again if the stream has begun.
+    _ImagesLostError      Have the sink upload the images again or replace them with text notes, and submit again.
 
 A router sends a `Delivery` with the first tokens of each attempt, and another at the end. The request's task handles
 these. The token runs in between are the hot path: the tunnel's reader passes them straight to the caller's `TokenSink`,
 through `_Answer.take_run`. While the sink is blocked, they wait in the route's bounded buffer.
 
-Each submission has a `generate` span, which links to the span of the submission before it.
+Each submission has a trace span named `generate`, which links to the span of the submission before it.
 """
 
 from __future__ import annotations
@@ -58,14 +65,17 @@ from segue_ingress import errors
 from segue_ingress.upstream.progress import DeliveryGapError, Progress
 from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 
-# The router enforces the deadline too. The slack lets its more specific error arrive first.
+# The router enforces the deadline too. The ingress waits this much longer, so that the router's more specific error
+# arrives first.
 _DEADLINE_SLACK_S = 0.5
-_MAX_ROUTER_LOSSES = 5  # Stops a request that crashes routers. Output resets the count, so rollouts do not add up.
-# Closing reasoning that is over its budget costs a submission, so a model that keeps reopening it is stopped.
-_MAX_CLOSINGS = 8
+# A request fails after it has lost more routers than this, because it may be crashing them. The count restarts if one
+# submission delivers `CRASH_RESET_TOKENS`, so that a long answer survives many ordinary router restarts.
+_MAX_ROUTER_LOSSES = 5
+# Each `</think>` that a thinking budget inserts costs a submission, so an answer is stopped after this many.
+_MAX_FORCED_REASONING_ENDS = 8
 _FULL_RETRY_RANGE_S = (0.05, 0.45)
 _REFUSED_RETRY_RANGE_S = (0.5, 1.5)
-_STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
+_STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}  # By number. A code's value is (number, name).
 
 log = get_logger(__name__)
 
@@ -96,7 +106,11 @@ class TokenSink(Protocol):
         """Take new tokens without waiting. Returning False stops the generation."""
 
     async def recover_images(self, prompt: TokenIds, digests: set[str]) -> TokenIds:
-        """Return the prompt to submit after a worker has found these images lost, or raise `ApiError`."""
+        """Recover from images that a worker could not read from the bucket, and return the prompt to submit.
+
+        Raises:
+            ApiError: If the request cannot go on.
+        """
 
 
 class Thinking(Protocol):
@@ -157,8 +171,8 @@ class _ImagesLostError(Exception):
     """A worker needs images that the bucket has lost. The arguments are their digests."""
 
 
-class _StoppedError(Exception):
-    """The rest of the submission's tokens are not wanted."""
+class _SliceEndedError(Exception):
+    """The ingress has ended the slice or the whole answer, so the submission is cancelled. This is not a failure."""
 
 
 @dataclass
@@ -166,24 +180,24 @@ class _Answer:
     """One call of `RouterClient.generate`. It passes the tokens of all its submissions to the sink.
 
     Attributes:
-        closings: How often a thinking budget has closed the reasoning.
+        forced_reasoning_ends: How often a thinking budget has inserted its `closing` tokens.
         router_losses: The routers lost since one of them last delivered `CRASH_RESET_TOKENS` tokens.
-        lost_images: The digests of the images that have been recovered once.
+        recovered_images: The digests of the images that have been recovered once.
         timeout: The current slice's deadline for its next token.
         renewed_at: When that deadline was last moved, by the event loop's clock.
-        previous_span: The span of the latest submission, or empty before the first.
+        span_links: The links of the next submission's trace span: none at first, and then the previous one's span.
     """
 
     progress: Progress
     sink: TokenSink
     shared: SharedPrompt
     thinking: Thinking | None
-    closings: int = 0
+    forced_reasoning_ends: int = 0
     router_losses: int = 0
-    lost_images: set[str] = field(default_factory=set)
+    recovered_images: set[str] = field(default_factory=set)
     timeout: asyncio.Timeout = field(init=False)
     renewed_at: float = 0.0
-    previous_span: tuple[Span, ...] = ()
+    span_links: tuple[Span, ...] = ()
 
     async def take_delivery(self, delivery: TokensDelivery) -> None:
         """Pass on the first tokens of an attempt. The answer's very first tokens also start the sink."""
@@ -221,11 +235,14 @@ class _Answer:
         # variant is chosen, only by a router's first delivery.
         has_begun = bool(progress.delivered) or progress.submitted
         if has_begun and self.thinking.closing:
-            self.closings += 1
+            self.forced_reasoning_ends += 1
             tokens = progress.insert(self.thinking.closing)
-            wants_more = self.sink.add(tokens, _certain_logprobs(tokens, progress.request.sampling.logprobs))
-            progress.stopped = not wants_more or self.closings >= _MAX_CLOSINGS
-        progress.limit_slice(self.thinking.tokens_left)  # 0 sets no limit.
+            wants_more = self.sink.add(tokens, _inserted_logprobs(tokens, progress.request.sampling.logprobs))
+            progress.stopped = not wants_more or self.forced_reasoning_ends >= _MAX_FORCED_REASONING_ENDS
+
+        tokens_left = self.thinking.tokens_left
+        if tokens_left:
+            progress.limit_slice(tokens_left)
 
     def record_router_loss(self, reason: str, *, new_tokens: int) -> None:
         """Log and count the loss of a router whose submission had delivered `new_tokens`."""
@@ -243,11 +260,11 @@ class _Answer:
 
     async def recover_images(self, digests: set[str]) -> None:
         """Have the sink replace lost images. Raises `ApiError` (503) if they have all been replaced before."""
-        if digests <= self.lost_images:
+        if digests <= self.recovered_images:
             raise errors.unavailable("Workers cannot read the images that were just stored; retry.") from None
-        self.lost_images |= digests
+        self.recovered_images |= digests
         prompt = await self.sink.recover_images(self.progress.prompt, digests)
-        self.progress.retry(prompt)
+        self.progress.replace_prompt(prompt)
 
     def renew_deadline(self) -> None:
         """Give the next token the request's whole deadline.
@@ -266,23 +283,23 @@ class _Answer:
         `progress` has recorded all of `tokens` already, so any that are beyond such a limit are taken back from it.
 
         Raises:
-            _StoppedError: If the slice or the whole answer ends here.
+            _SliceEndedError: If the slice or the whole answer ends here.
         """
         while tokens:
-            count = self.sink.allowed_tokens()
+            allowed = self.sink.allowed_tokens()
             if self.thinking is not None:
                 # Any token can exhaust the budget, for example by reopening the reasoning, so they go one at a time.
-                count = 0 if self.thinking.closing else min(count, 1)
-            if not count:
+                allowed = 0 if self.thinking.closing else min(allowed, 1)
+            if not allowed:
                 self.progress.take_back(len(tokens))
-                raise _StoppedError
+                raise _SliceEndedError
 
             self.renew_deadline()
-            if not self.sink.add(tokens[:count], logprobs[:count]):
+            if not self.sink.add(tokens[:allowed], logprobs[:allowed]):
                 self.progress.stopped = True
-                raise _StoppedError
-            tokens = tokens[count:]
-            logprobs = logprobs[count:]
+                raise _SliceEndedError
+            tokens = tokens[allowed:]
+            logprobs = logprobs[allowed:]
 
 
 @dataclass
@@ -292,7 +309,7 @@ class _Failover:
     A router that reaches no ready worker of the model normally holds the request until one is ready. If the submission
     has the flag `has_alternative`, the router refuses instead. The search has these steps:
 
-    1. Ask the routers in turn with that flag, to find one that has a worker. A sole router is asked without it.
+    1. Ask one router after another with that flag, to find one that has a worker. A sole router is asked without it.
     2. If all refuse, ask them in a second round without the flag, so that one of them holds the request.
     3. If all refuse even so, a new request fails. An interrupted request starts over after a delay.
 
@@ -415,10 +432,12 @@ class RouterClient:
     ) -> None:
         """After every router has refused, go on to the second round, start over after a delay, or raise `ApiError`."""
         failover.refused = set()
-        # A round without `has_alternative` was the last one, because its routers were already free to hold the request.
-        failover.second_round = had_alternative
-        if failover.second_round:
+        if had_alternative:
+            failover.second_round = True
             return
+
+        # The routers have refused although they were free to hold the request, so this search has failed.
+        failover.second_round = False
 
         # A new request fails at once. An interrupted request starts over until its delays add up to `router_wait_s`.
         was_interrupted = bool(progress.delivered) or failover.lost_router
@@ -435,29 +454,29 @@ class RouterClient:
             "segue.request_id": progress.request.request_id,
             "segue.resumed_at": len(progress.delivered),
         }
-        with telemetry.span("generate", attributes, links=answer.previous_span) as span:
-            answer.previous_span = (span,)
+        with telemetry.span("generate", attributes, links=answer.span_links) as span:
+            answer.span_links = (span,)
             route = await self._open_route(tunnel, progress, has_alternative=has_alternative)
             progress.submitted = True
             await self._receive_deliveries(route, answer)
 
     async def _open_route(self, tunnel: Tunnel, progress: Progress, *, has_alternative: bool) -> Route:
         """Send the submission, waiting briefly for space in the send queue, which a burst of prompts can fill."""
-        now = asyncio.get_running_loop().time
+        loop = asyncio.get_running_loop()
         message = progress.submission()
         message.submit.has_alternative = has_alternative
         trace = message.submit.request.trace
         trace.traceparent, trace.tracestate = telemetry.inject()
         payload = message.SerializeToString()
 
-        give_up_at = now() + self.router_wait_s
+        give_up_at = loop.time() + self.router_wait_s
         while True:
             try:
                 return await tunnel.open(payload)
             except PayloadTooLargeError as error:
                 raise errors.bad_request(f"The prompt is too large: {error}.", code="context_length_exceeded") from None
             except (ChannelFullError, TooManyRoutesError) as error:
-                if isinstance(error, TooManyRoutesError) or now() >= give_up_at:
+                if isinstance(error, TooManyRoutesError) or loop.time() >= give_up_at:
                     raise _RouterFullError(f"The router's tunnel is full: {error}.") from None
             await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
 
@@ -477,8 +496,9 @@ class RouterClient:
                     await answer.take_delivery(delivery.tokens)
                 elif delivery.WhichOneof("event"):  # Unknown message types from a newer router are ignored.
                     route.close(CloseReason.DONE)
-                    return _end_submission(progress, delivery)
-        except _StoppedError as stop:
+                    _record_end_or_raise(progress, delivery)
+                    return
+        except _SliceEndedError as stop:
             stop.__traceback__ = None  # A reference cycle through the traceback would keep the prompt in memory.
         except RouteClosedError as error:
             raise self._classify_close(error, received_tokens=len(progress.delivered) > delivered_before) from None
@@ -501,8 +521,12 @@ class RouterClient:
         return errors.slow_client()
 
 
-def _certain_logprobs(tokens: Sequence[int], entries_per_token: int) -> list[TokenLogprobs]:
-    """Return the log probabilities of inserted tokens, which are all 0. `entries_per_token` is `Sampling.logprobs`."""
+def _inserted_logprobs(tokens: Sequence[int], entries_per_token: int) -> list[TokenLogprobs]:
+    """Return the log probabilities of inserted tokens, which are all 0.
+
+    Args:
+        entries_per_token: 0 if the client asked for none. Otherwise 1 for the token, plus the number of alternatives.
+    """
     if entries_per_token == 0:
         return []
     if entries_per_token == 1:  # The client asked for no alternatives.
@@ -510,7 +534,7 @@ def _certain_logprobs(tokens: Sequence[int], entries_per_token: int) -> list[Tok
     return [TokenLogprobs(top_ids=[token], top_logprobs=[0]) for token in tokens]
 
 
-def _end_submission(progress: Progress, delivery: Delivery) -> None:
+def _record_end_or_raise(progress: Progress, delivery: Delivery) -> None:
     """Record a submission's last delivery, and raise if it is a failure."""
     error = delivery.error
     if delivery.HasField("completed"):

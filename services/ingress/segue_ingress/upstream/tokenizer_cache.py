@@ -4,13 +4,13 @@ A loaded bundle is a set of child processes (`IsolatedTokenizer`), because its t
 trusted. `model_directory` calls `get` for each request, and receives a `ModelTokenizer`. That object sends each step of
 work, such as rendering a template or encoding a text, through `TokenizerCache._run` to those processes.
 
-A bundle is loaded by its first request, or ahead of it once the catalog lists it (`follow`):
+A bundle is loaded by its first request, or ahead of it once the catalog lists it (`set_listed`):
 
-    not loaded -> loading (`_loads`) -> loaded (`_loaded`)
+    not loaded -> loading (`_loading`) -> loaded (`_loaded`)
                                      -> failed (`_failures`), and loaded again only after a delay
 
-A bundle is unloaded if memory is short, if one of its processes has ended (`is_lost`), or if it is neither listed nor
-used for `_KEEP_UNLISTED_S`.
+A bundle is unloaded if memory is short (an eviction), if its processes have died or frozen (`is_lost`), or if it is
+not listed and has been unused for `_KEEP_UNLISTED_S`.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ _FETCH_TIMEOUT_S = 30.0
 _LOAD_TIMEOUT_S = 300.0
 _STEP_TIMEOUT_S = 120.0
 _CONCURRENT_LOADS = 2  # Loading takes several times the memory that a tokenizer keeps.
-RETRY_FETCH_S = 1.0
+RETRY_FETCH_S = 1.0  # The delay after a load has failed for a reason other than the bundle's contents.
 _RETRY_BROKEN_S = 300.0  # A bundle may only have seemed broken, because memory was short.
-_DESCRIBE_TIMEOUT_S = 2.0
+_DESCRIBE_TIMEOUT_S = 2.0  # How long `text_only_reasons` waits for bundles that are loading.
 _KEEP_UNLISTED_S = 600.0  # A stream that began with a replaced bundle uses it once more when it ends.
 
 log = get_logger(__name__)
 
 
 class LoadError(Exception):
-    """A bundle cannot be loaded. The message says why."""
+    """A bundle cannot be loaded. The message says why, and calls the bundle's files "they"."""
 
 
 @dataclass
@@ -77,8 +77,8 @@ class TokenizerCache:
         capacity_bytes: The memory beyond which idle tokenizers are evicted. The most recently used one always stays.
 
     Attributes:
-        has_reached_bucket: Whether the catalog has ever answered a fetch from the S3 bucket, even with a broken or
-            missing bundle. The ingress's readiness depends on it.
+        has_reached_bucket: Whether the catalog has ever read the S3 bucket for a fetch, even if the bundle was broken
+            or missing. If any model is listed, a starting ingress is not ready before that.
     """
 
     def __init__(self, catalog: grpc.aio.Channel, capacity_bytes: int) -> None:
@@ -87,7 +87,7 @@ class TokenizerCache:
         self._capacity_bytes = capacity_bytes
         # The keys of the dictionaries below are the bundles' digests.
         self._loaded: dict[str, _Loaded] = {}
-        self._loads: dict[str, asyncio.Task[None]] = {}
+        self._loading: dict[str, asyncio.Task[None]] = {}
         self._failures: dict[str, _Failure] = {}
         self._model_names: Mapping[str, str] = {}  # For the log.
         self._text_only_reasons: dict[str, str] = {}  # Why a bundle takes no images. This outlasts its eviction.
@@ -117,21 +117,21 @@ class TokenizerCache:
         for the first time.
         """
         unknown = set(digests) - self._text_only_reasons.keys() - self._failures.keys()
-        loads = [task for digest, task in self._loads.items() if digest in unknown]
+        loads = [task for digest, task in self._loading.items() if digest in unknown]
         if loads:
             await asyncio.wait(loads, timeout=_DESCRIBE_TIMEOUT_S)
         return self._text_only_reasons
 
     def start_loading(self, digest: str) -> None:
         """Load a bundle in the background, unless it is loaded or has failed recently."""
-        if digest in self._loaded or digest in self._loads:
+        if digest in self._loaded or digest in self._loading:
             return
         failure = self._failures.get(digest)
         if failure is None or time.monotonic() >= failure.retry_at:
-            self._loads[digest] = spawn(self._load(digest), "load a tokenizer")
+            self._loading[digest] = spawn(self._load(digest), "load a tokenizer")
 
-    def follow(self, listed: Mapping[str, str]) -> None:
-        """Drop the bundles that the catalog has stopped listing, and load others ahead of their first request.
+    def set_listed(self, listed: Mapping[str, str]) -> None:
+        """Unload the idle bundles that the catalog no longer lists, and load listed ones ahead of their first request.
 
         Args:
             listed: The name of a model that has each bundle, by the bundle's digest.
@@ -143,12 +143,12 @@ class TokenizerCache:
         if self._evicted:
             return  # The listed bundles do not all fit, so loading one ahead would only evict another.
         for digest in listed:
-            if self.memory_bytes < self._capacity_bytes and len(self._loads) < _CONCURRENT_LOADS:
+            if self.memory_bytes < self._capacity_bytes and len(self._loading) < _CONCURRENT_LOADS:
                 self.start_loading(digest)
 
     async def aclose(self) -> None:
         """Stop all child processes."""
-        loads = list(self._loads.values())
+        loads = list(self._loading.values())
         for task in loads:
             task.cancel()
         await asyncio.gather(*loads, return_exceptions=True)
@@ -169,13 +169,16 @@ class TokenizerCache:
                 self._unload(digest)
 
     async def _get(self, digest: str) -> _Loaded:
+        """Return a loaded bundle and mark it as used, or raise `LoadError`."""
         if digest in self._loaded and self._loaded[digest].processes.is_lost:
             log.warning("a tokenizer's process has ended; loading it again", bundle=digest[:16])
             self._unload(digest)
+
+        # This repeats if another load evicts the bundle before this task has resumed.
         while digest not in self._loaded:
             self.start_loading(digest)
-            if digest in self._loads:
-                await asyncio.wait({self._loads[digest]})  # The shared task outlives a cancelled caller.
+            if digest in self._loading:
+                await asyncio.wait({self._loading[digest]})  # The shared task outlives a cancelled caller.
             if digest in self._failures:
                 raise LoadError(self._failures[digest].reason)
         loaded = self._loaded[digest]
@@ -198,7 +201,7 @@ class TokenizerCache:
                     try:
                         return await loaded.processes.run(step, arguments, small)
                     except ProcessLostError:
-                        continue
+                        continue  # The process has ended or frozen, so send the step to a new one.
                     finally:
                         loaded.running_steps -= 1
         except BundleError as error:
@@ -210,6 +213,7 @@ class TokenizerCache:
             raise unavailable(f"The prompt waited {_STEP_TIMEOUT_S:g} s for the model's tokenizer.") from None
 
     async def _load(self, digest: str) -> None:
+        """Fetch a bundle and start its processes. The outcome goes into `_loaded` or `_failures`."""
         try:
             async with self._load_slots, asyncio.timeout(_LOAD_TIMEOUT_S):
                 processes = await IsolatedTokenizer.start(await self._fetch(digest))
@@ -232,7 +236,7 @@ class TokenizerCache:
             _log_call_format(self._model_names.get(digest), digest, tokenizer)
             self._evict()
         finally:
-            del self._loads[digest]
+            del self._loading[digest]
 
     async def _fetch(self, digest: str) -> bytearray:
         data = bytearray()
@@ -270,6 +274,7 @@ class TokenizerCache:
 
 
 def _log_call_format(model: str | None, digest: str, tokenizer: ModelTokenizer) -> None:
+    """Log the format in which the model's tool calls will be parsed, and how it was chosen."""
     name = tokenizer.call_format
     reason = tokenizer.format_reason
     choice: dict[str, Any] = {"model": model, "bundle": digest[:16], "format": name, "reason": reason}

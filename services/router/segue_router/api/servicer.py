@@ -1,6 +1,7 @@
 """The RPCs of `segue.v1.Router` for operators and tools. router.proto documents each of them.
 
-`Generate` and `Explain` use the same state machine and planner as ingress traffic, which arrives through attach.py.
+`Generate` and `Explain` use the same state machine and planner as ingress traffic, which arrives through tunnels
+instead (attach.py).
 
 `Generate` answers with a stream of deliveries. Each has either tokens or, at the end, the request's outcome: completed,
 error or cancelled.
@@ -71,10 +72,11 @@ class StoppingError(ServiceError):
 
 
 class _BufferedSink:
-    """A `DeliverySink` for a `Generate` call, whose response stream has only deliveries.
+    """Buffers one request's output until its `Generate` call reads it. It implements `DeliverySink`.
 
-    It converts each token run to a delivery. If the caller is slow, a run is appended to the last unread delivery
-    instead, which keeps the buffer small.
+    The router calls `deliver` with each attempt's first tokens and with the outcome, and `forward` with each serialized
+    token run in between. The response stream has only deliveries, so a run is converted to one. If the caller is slow,
+    a run is appended to the last unread delivery instead, which keeps the buffer small.
     """
 
     def __init__(self) -> None:
@@ -116,6 +118,14 @@ class _BufferedSink:
 class RouterServicer(router_pb2_grpc.RouterServicer):
     """The gRPC handlers. An interceptor in `segue.service` converts each `ServiceError` to a status.
 
+    Args:
+        machine: The state machine, which the handlers only read.
+        feed: Passes an event to the machine, and has its effects performed.
+        requests: Submits requests to the machine, and passes each one's deliveries to its sink.
+        planner: Ranks the workers for `Explain`.
+        list_workers: Describes the live workers.
+        pool: Implements the RPCs about the tunnel pool.
+
     Attributes:
         draining: Set by the router when it begins to shut down.
     """
@@ -140,9 +150,9 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
     async def Generate(self, request: router_pb2.GenerateRequest, context: Any) -> AsyncIterator[router_pb2.Delivery]:
         if self.draining:
             raise StoppingError("this router is shutting down", remedy="use another router", retry_after_s=1.0)
-        unknown = unknown_field(request)
-        if unknown:
-            raise InvalidRequestError(unknown, remedy="leave the field out, or upgrade the router")
+        problem = unknown_field(request)  # A newer client may have set a field that this router would ignore.
+        if problem:
+            raise InvalidRequestError(problem, remedy="leave the field out, or upgrade the router")
 
         submission = _with_defaults(from_proto(Submission, request), context.time_remaining())
         sink = _BufferedSink()
@@ -152,11 +162,12 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
                 delivery = await sink.receive()
                 yield delivery
                 if delivery.HasField("error"):
+                    # The caller gets the error twice: in the delivery, and as the call's status.
                     await context.abort(_STATUS_CODES[delivery.error.code], delivery.error.message)
                 if not delivery.HasField("tokens"):
                     return
         finally:
-            self._requests.cancel(submission_id)  # The caller may have disconnected.
+            self._requests.cancel(submission_id)  # The caller may have disconnected before the request ended.
 
     async def Cancel(self, request: router_pb2.CancelRequest, context: Any) -> router_pb2.CancelResponse:
         request_id = request.request_id
@@ -184,7 +195,7 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
             explanation = await self._planner.explain(hypothetical)
         except ModelUnresolvedError as error:
             raise CatalogUnavailableError(str(error), remedy="start the catalog", retry_after_s=1.0) from None
-        except IdentityError as error:
+        except IdentityError as error:  # The tenant's salt is malformed.
             raise InvalidRequestError(str(error), remedy="give 64 hex digits, or none") from None
         if not explanation.prompts:
             raise UnknownModelError(

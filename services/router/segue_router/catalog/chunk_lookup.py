@@ -53,11 +53,15 @@ log = get_logger(__name__)
 
 @dataclass(slots=True)
 class _Fetch:
-    """A Lookup RPC in flight. If it succeeds, its task fills the cache and sets `revision`, which otherwise stays 0."""
+    """A Lookup RPC with its retries. If it succeeds, its task fills the cache and sets `revision`."""
 
     timeout_s: float
     task: asyncio.Task[None] = field(init=False)
-    revision: int = 0
+    revision: int = 0  # The etcd revision at which the catalog read the entries. These begin at 1.
+
+    @property
+    def succeeded(self) -> bool:
+        return self.revision != 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,21 +80,22 @@ class ChunkLookup:
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._metrics = metrics
         self._spawn = spawn
-        self._in_flight = 0  # The number of fetches.
+        self._fetches_in_flight = 0
         self._unanswered_since_ms: float | None = None  # The start of the first call since the catalog's last answer.
         self._is_down = False  # A lookup has used up its retries, and none has succeeded since.
-        self._fetches: dict[str, _Fetch] = {}  # Those that can be shared, by their first uncached chunk's hash.
+        self._joinable: dict[str, _Fetch] = {}  # Fetches that others may share, by their first uncached chunk's hash.
 
     def from_cache(self, prompt: HashedPrompt, request: GenerationRequest) -> HashedPrompt:
-        """Return `prompt` with the prompt's cached chunk entries filled in."""
-        entries = self._known(prompt).entries
+        """Return a copy of `prompt` with its cached chunk entries filled in."""
+        entries = self._cached_prefix(prompt).entries
         return replace(prompt, entries=entries, tail=self._cached_tail(prompt, request, _end_of(entries)))
 
     async def has_more(self, prompt: HashedPrompt, request: GenerationRequest, tokens: int, budget_s: float) -> bool:
         """Return whether the catalog is known to have more than `tokens` of the prompt.
 
-        The catalog is asked about one chunk only. For 600 tokens and chunks of 256, that is positions [512, 768). The
-        answer is yes if that chunk is stored, or a tail that begins at 512 and ends after 600.
+        This lets the planner avoid a full `lookup` if a worker has `tokens` on its device already. The catalog is asked
+        about one chunk only. For 600 tokens and chunks of 256, that is positions [512, 768). The answer is yes if that
+        chunk is stored, or a tail that begins at 512 and ends after 600.
         """
         if not prompt.model.groups:  # Without layer groups, its engine stores no KV cache.
             return False
@@ -98,7 +103,7 @@ class ChunkLookup:
         # Ask about the chunk that contains the next token.
         size = prompt.chain.chunking.chunk_tokens
         start = tokens - tokens % size
-        if self._is_hung(budget_s) or self._in_flight >= _MAX_IN_FLIGHT:
+        if self._is_hung(budget_s) or self._fetches_in_flight >= _MAX_IN_FLIGHT:
             self._metrics.record_lookup("skipped")
         else:
             fetch = self._start_fetch(prompt, request, start, start + size, budget_s)
@@ -126,68 +131,75 @@ class ChunkLookup:
         if not force_refresh and self._is_hung(budget_s):
             self._metrics.record_lookup("skipped")
             return LookupResult(self.from_cache(prompt, request))
-        usable = self._usable_prefix(prompt)
+        restorable = self._restorable_prefix(prompt)
 
         # Join another request's fetch that begins at the same chunk.
-        shared = None if force_refresh else self._fetches.get(_first_uncached_hash(prompt, usable.entries))
+        shared = None if force_refresh else self._fetch_to_join(prompt, restorable)
         if shared is not None:
             started_ms = now_ms()
-            cached_before = len(usable.entries)
+            cached_before = len(restorable.entries)
             self._metrics.record_lookup("shared")
             await asyncio.wait({shared.task}, timeout=budget_s)
-            usable = self._usable_prefix(prompt)
+            restorable = self._restorable_prefix(prompt)
+
             # If the other fetch added nothing, it was late or failed, or the catalog lacks the shared chunk and thus
-            # all later ones. A second fetch would not help. Otherwise this prompt may go on differently and need one.
-            found_nothing = len(self._known(prompt).entries) <= cached_before
-            if found_nothing or self._is_fully_cached(prompt, usable.entries, request):
+            # all later ones. A second fetch would not help. If it added some chunks, the two prompts may differ after
+            # them, and this request fetches its own remainder below.
+            found_nothing = len(self._cached_prefix(prompt).entries) <= cached_before
+            if found_nothing or self._is_fully_cached(prompt, restorable.entries, request):
                 return LookupResult(self.from_cache(prompt, request), shared.revision)
             budget_s = max(0.0, budget_s - (now_ms() - started_ms) / 1_000)
 
-        refresh_all = force_refresh or usable.stale
-        if not refresh_all and self._is_fully_cached(prompt, usable.entries, request):
+        refresh_all = force_refresh or restorable.stale
+        if not refresh_all and self._is_fully_cached(prompt, restorable.entries, request):
             return LookupResult(self.from_cache(prompt, request))
-        if self._in_flight >= _MAX_IN_FLIGHT:
+        if self._fetches_in_flight >= _MAX_IN_FLIGHT:
             self._metrics.record_lookup("skipped")
             return LookupResult(self.from_cache(prompt, request))
 
         # Fetch the rest, and let other requests join.
-        start = 0 if refresh_all else _end_of(usable.entries)
+        start = 0 if refresh_all else _end_of(restorable.entries)
         fetch = self._start_fetch(prompt, request, start, request.max_cached_tokens, budget_s)
-        first_hash = _first_uncached_hash(prompt, usable.entries)
-        if first_hash and first_hash not in self._fetches:
-            self._fetches[first_hash] = fetch
-            fetch.task.add_done_callback(lambda _: self._fetches.pop(first_hash))
+        first_hash = _first_uncached_hash(prompt, restorable.entries)
+        if first_hash is not None and first_hash not in self._joinable:
+            self._joinable[first_hash] = fetch
+            fetch.task.add_done_callback(lambda _: self._joinable.pop(first_hash))
         await self._wait(fetch, budget_s)
         return LookupResult(self.from_cache(prompt, request), fetch.revision)
+
+    def _fetch_to_join(self, prompt: HashedPrompt, cached: KnownPrefix) -> _Fetch | None:
+        first_hash = _first_uncached_hash(prompt, cached.entries)
+        return None if first_hash is None else self._joinable.get(first_hash)
 
     def _start_fetch(
         self, prompt: HashedPrompt, request: GenerationRequest, start: int, end: int, budget_s: float
     ) -> _Fetch:
         fetch = _Fetch(timeout_s=max(_RPC_TIMEOUT_S, budget_s))
-        self._in_flight += 1
-        fetch.task = self._spawn(self._fetch(prompt, request, start, end, fetch), "chunk lookup")
+        self._fetches_in_flight += 1
+        fetch.task = self._spawn(self._run_fetch(prompt, request, start, end, fetch), "chunk lookup")
         return fetch
 
     async def _wait(self, fetch: _Fetch, budget_s: float) -> None:
         done, _ = await asyncio.wait({fetch.task}, timeout=budget_s)
         if not done:
             self._metrics.record_lookup("late")
-        elif fetch.revision:
+        elif fetch.succeeded:
             self._metrics.record_lookup("in_time")
 
     def _is_hung(self, budget_s: float) -> bool:
         since_ms = self._unanswered_since_ms
         return since_ms is not None and now_ms() - since_ms > max(_HANG_MS, budget_s * 1_000)
 
-    def _usable_prefix(self, prompt: HashedPrompt) -> KnownPrefix:
+    def _restorable_prefix(self, prompt: HashedPrompt) -> KnownPrefix:
         """Return the cached entries up to the last boundary at which a restore can end.
 
         That is all of them, unless the model has sliding windows or recurrent state that only some chunks store.
         """
-        known = self._known(prompt)
-        return KnownPrefix(entries=known.entries[: prompt.model.restorable(known.entries)], stale=known.stale)
+        cached = self._cached_prefix(prompt)
+        restorable_count = prompt.model.restorable(cached.entries)
+        return KnownPrefix(entries=cached.entries[:restorable_count], stale=cached.stale)
 
-    def _known(self, prompt: HashedPrompt) -> KnownPrefix:
+    def _cached_prefix(self, prompt: HashedPrompt) -> KnownPrefix:
         """Return the cached entries of the prompt's chunks up to the first gap, and whether any of them is stale."""
         return self.cache.known(prompt.model.fingerprint, [node.hash for node in prompt.chain.chunks], now_ms())
 
@@ -211,14 +223,14 @@ class ChunkLookup:
 
         # A tail's length is a multiple of `tail_tokens`. If that is 16, and 87 reusable tokens follow the last full
         # chunk (which ends at `full_end`), the longest tail has 80.
-        step = prompt.chain.chunking.tail_tokens
-        longest = (request.max_cached_tokens - prompt.chain.full_end) // step * step
+        rest_tokens = request.max_cached_tokens - prompt.chain.full_end
+        longest = rest_tokens - rest_tokens % prompt.chain.chunking.tail_tokens
         if not longest:
             return True
         tail = self._cached_tail(prompt, request, _end_of(entries))
         return tail is not None and tail.chunk.end == prompt.chain.full_end + longest
 
-    async def _fetch(
+    async def _run_fetch(
         self, prompt: HashedPrompt, request: GenerationRequest, start: int, end: int, fetch: _Fetch
     ) -> None:
         """Look up the prompt's positions [start, end), and cache the result."""
@@ -236,7 +248,7 @@ class ChunkLookup:
                 await self._probe_while_hung(query, prompt.chain.chunking.chunk_tokens)
                 return
         finally:
-            self._in_flight -= 1
+            self._fetches_in_flight -= 1
 
         entries = [from_proto(ChunkEntry, entry) for entry in response.entries]
         # Forget the chunks that the response omits, which may have been deleted. If chunks 2 to 5 were asked for and
@@ -255,7 +267,7 @@ class ChunkLookup:
         Requests start no lookups during a hang, so the last fetch in flight must find out when the hang ends.
         """
         del query.tokens[chunk_tokens:]
-        while self._in_flight == 1 and self._unanswered_since_ms is not None:
+        while self._fetches_in_flight == 1 and self._unanswered_since_ms is not None:
             await self._call(query, _RPC_TIMEOUT_S)
 
     async def _call(self, query: chunks_pb2.LookupRequest, timeout_s: float) -> chunks_pb2.LookupResponse | None:
@@ -263,7 +275,7 @@ class ChunkLookup:
 
         Each try also updates the state by which the catalog counts as hung or down.
         """
-        for delay_s in (*_RETRY_DELAYS_S, None):  # None stands for the last try.
+        for delay_s in (*_RETRY_DELAYS_S, None):  # The delay after each try. None marks the last try.
             started_ms = now_ms()
             if self._unanswered_since_ms is None:
                 self._unanswered_since_ms = started_ms
@@ -293,7 +305,7 @@ def _end_of(entries: tuple[ChunkEntry, ...]) -> int:
     return entries[-1].chunk.end if entries else 0
 
 
-def _first_uncached_hash(prompt: HashedPrompt, cached: tuple[ChunkEntry, ...]) -> str:
-    """Return the hash of the first full chunk that is not cached, or an empty string if all are."""
+def _first_uncached_hash(prompt: HashedPrompt, cached: tuple[ChunkEntry, ...]) -> str | None:
+    """Return the hash of the first full chunk that is not cached, or None if all are."""
     chunks = prompt.chain.chunks
-    return chunks[len(cached)].hash if len(cached) < len(chunks) else ""
+    return chunks[len(cached)].hash if len(cached) < len(chunks) else None

@@ -14,13 +14,14 @@ virtual time goes next. Here tenant "a" has twice the tenant weight of "b", and 
 >>> served
 ['a1', 'b1', 'a2', 'a3', 'b2', 'a4']
 
-After each step, the virtual times are:
+After each request, the virtual times are:
 
     served               a1    b1    a2    a3    b2    a4
     virtual time of a    50    50   100   150   150   200
     virtual time of b     0   100   100   100   200   200
 
-A subqueue that was empty starts at the current virtual time, so a tenant earns no credit by idling.
+The queue has a virtual time too: the highest that any subqueue had when it was served. A subqueue that was empty
+starts no lower than that, so a tenant earns no credit by idling.
 
 Dequeuing has two steps, because under overload most dequeued requests still find no worker. `checkout` removes a
 request tentatively, and the machine plans it. `commit` then charges its tenant, or `put_back` undoes the checkout.
@@ -28,18 +29,18 @@ request tentatively, and the machine plans it. `commit` then charges its tenant,
 The size limit counts only the requests that would be ahead of a new request if the subqueues were served round robin.
 One tenant can therefore fill its subqueue without keeping others out. If "a" has 100 requests queued and "b" has 2:
 
-    a new request of a    is behind a's 100 and b's 2          102, which is refused at a `max_size` of 100
-    a new request of b    is behind b's 2 and 2 + 1 of a's       5
+    a new request of a    is 101st in its subqueue, behind 100 of a and 2 of b    102, refused at a `max_size` of 100
+    a new request of b    is 3rd in its subqueue, behind 2 of b and 3 of a          5
 
 The second subqueue can thus grow to about half of `max_size`, the third to a third, and so on. The total stays below
-`max_size * (1 + ln max_size)`.
+`max_size * (1 + 1/2 + 1/3 + ...)`, which is at most `max_size * (1 + ln max_size)`.
 
 A tenant's background work does not count as ahead of its interactive requests, which can double that total.
 """
 
 from __future__ import annotations
 
-from bisect import bisect, insort
+from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -58,7 +59,7 @@ class WaitReason(StrEnum):
     CAPACITY = "capacity"
     """No worker has capacity for the request. A heartbeat or the end of another request wakes it."""
     OFFER_SLOT = "offer-slot"
-    """Its best worker has too many unanswered offers. That worker's next answer wakes it."""
+    """Its best worker has the maximum of unanswered offers, one in each offer slot. The next answer wakes it."""
     NO_WORKER = "no-worker"
     """No ready worker can run it. A change in the ready workers or a timer wakes it."""
     SUSPECT = "suspect"
@@ -89,7 +90,7 @@ class Waiter:
         priority: The request's priority. Lower values go first, and values above 0 are background work.
         arrival: A sequence number that grows with each request.
         cost: Input plus predicted output tokens, so that tenants share work rather than request counts.
-        admitted: Whether the request was admitted before, which exempts it from the size limit.
+        admitted: Whether a worker has accepted the request or a part of it before. The size limit then does not apply.
         process: The worker process for whose offer slot the request waits, if that is its `reason`.
         prefetch: Whether the request is the prefetch of a handover, which never counts as starved.
     """
@@ -148,7 +149,7 @@ class FairQueue:
         self._tenant_weights = tenant_weights or {}
         self._subqueues: dict[SubqueueKey, _Subqueue] = {}
         self._by_request_id: dict[str, Waiter] = {}
-        self._virtual_time = 0.0  # That of the subqueue that was served last.
+        self._virtual_time = 0.0  # The highest that a subqueue had when it was served, before it was charged.
         # An empty subqueue keeps its virtual time, so that a tenant cannot erase its usage by emptying it.
         self._idle_virtual_times: LRUCache[SubqueueKey, float] = LRUCache(_MAX_IDLE_SUBQUEUES)
 
@@ -167,10 +168,9 @@ class FairQueue:
         )
 
     def oldest(self, key: SubqueueKey) -> Waiter | None:
-        """Return the request of a subqueue that could count as starved, or None.
+        """Return the earliest arrival among a subqueue's most urgent requests that wait for capacity, or None.
 
-        Among the requests that wait for capacity, it is the earliest arrival with the lowest `priority` value.
-        Checked-out requests are included, and prefetches are not.
+        Only this request can become starved. Checked-out requests are included, and prefetches are not.
         """
         subqueue = self._subqueues.get(key)
         if subqueue is None:
@@ -201,19 +201,20 @@ class FairQueue:
         chosen: Waiter | None = None
         for key, subqueue in self._subqueues.items():
             waiters = subqueue.waiters.get(condition, ())
-            position = next((index for index, waiter in enumerate(waiters) if waiter.request_id not in skip), None)
-            if position is None:
+            skipped = next((index for index, waiter in enumerate(waiters) if waiter.request_id not in skip), None)
+            if skipped is None:  # The subqueue has no request to try.
                 continue
-            rank = (position, subqueue.expected_virtual_time, key)
+            # The fewest skipped requests win, then the lowest virtual time. The key makes the choice deterministic.
+            rank = (skipped, subqueue.expected_virtual_time, key)
             if best_rank is None or rank < best_rank:
                 best_rank = rank
-                chosen = waiters[position]
+                chosen = waiters[skipped]
         return None if chosen is None else self.checkout_request(chosen.request_id)
 
     def checkout_request(self, request_id: str) -> Waiter:
         """Check out a particular queued request, whatever its position."""
         waiter = self._by_request_id[request_id]
-        self._subqueues[waiter.subqueue].checked_out[request_id] = waiter
+        self._subqueues[waiter.subqueue].checked_out[request_id] = waiter  # This keeps the subqueue from being removed.
         self._remove(waiter)
         return waiter
 
@@ -241,12 +242,14 @@ class FairQueue:
         ahead_in_own = 0
         own = self._subqueues.get(waiter.subqueue)
         if own is not None:
-            # Each list has its interactive entries first. So `bisect` counts the interactive ones for an interactive
-            # request, and all of them for background work. Finer priorities are ignored, because a tenant could
-            # otherwise evade the limit by making each request more urgent than the last.
-            for waiters in own.waiters.values():
-                ahead_in_own += bisect(waiters, _is_background(waiter), key=_is_background)
+            # Background work is behind all entries, and an interactive request is behind the interactive ones. Finer
+            # priorities are ignored, or a tenant could evade the limit by making each request more urgent.
+            if _is_background(waiter):
+                ahead_in_own = own.size
+            else:
+                ahead_in_own = sum(_count_interactive(waiters) for waiters in own.waiters.values())
 
+        # The new request would be served in round `ahead_in_own + 1`, and each round serves every other subqueue once.
         others = (subqueue for subqueue in self._subqueues.values() if subqueue is not own)
         return ahead_in_own + sum(min(subqueue.size, ahead_in_own + 1) for subqueue in others)
 
@@ -281,6 +284,11 @@ class FairQueue:
         if not subqueue.waiters and not subqueue.checked_out:
             self._idle_virtual_times[key] = subqueue.virtual_time
             del self._subqueues[key]
+
+
+def _count_interactive(waiters: list[Waiter]) -> int:
+    """Return the number of interactive entries in a sorted list, which is the index of its first background entry."""
+    return bisect_left(waiters, True, key=_is_background)
 
 
 def _is_background(waiter: Waiter) -> bool:

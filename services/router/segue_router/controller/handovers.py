@@ -13,14 +13,15 @@ other request, so it works on every engine. Its token is discarded. For a stream
         |<-------------- cancel -|--- the stream, 1,043 tokens -->|  prefills 3 tokens
                                  |<--------------------- tokens --|
 
-Llumnix catches up in such steps too (Sun et al., 2024). The last step is the switch. The router plans a third prefetch,
-and if that plan shows that the successor could start at once, it uses the plan for the stream itself. Should the
-successor decline after all, the stream is offered to the draining worker again.
+Llumnix catches up in such steps too (Sun et al., 2024). The last step is the switch. Every completed prefetch is
+followed by the plan for another. If the successor has caught up, and that plan shows that it could start at once, the
+router drops the new prefetch and uses its plan for the stream itself. Should the successor decline after all, the
+stream is offered to the draining worker again.
 
 If something else happens before the switch:
 
     The prefetch is declined or fails.   The stream runs on, and its handover begins again a little later.
-    The prefetch finds no capacity.      It waits in the fair queue for a while, and then yields to another stream's.
+    The prefetch finds no capacity.      It waits in the fair queue, and is cancelled after `MAX_WAIT_MS`.
     The worker responds again.           The prefetch is cancelled.
     The request is cancelled or fails.   The prefetch is cancelled.
     The answer is complete.              A long conversation's accepted prefetch finishes, for the next turn.
@@ -29,7 +30,7 @@ If something else happens before the switch:
 This module chooses the streams and judges their progress. `RouterMachine` runs the prefetches and makes the switch.
 
 A stream and its prefetch are each a `RequestState`. A stream's `length` is its prompt plus its output so far, and its
-`moves` are the results of its earlier handovers. A prefetch's `phase` is WAITING in the router's queue, ACCEPTED while
+`moves` field is the history of its handovers. A prefetch's `phase` is WAITING in the router's queue, ACCEPTED while
 the successor loads the KV cache, and STREAMING once its token has arrived. A `Handover` has:
 
     stream, prefetch  The client's request, and the current prefetch.
@@ -66,7 +67,7 @@ MAX_HANDOVERS_PER_WORKER = 4
 RETRY_MS = 1_000.0
 """The time after the end of a handover before it is tried again."""
 MAX_WAIT_MS = 2_000.0
-"""A prefetch that has found no capacity for this long yields to the prefetch of another stream, which may need less."""
+"""A prefetch that is queued at this age is cancelled, in favor of another stream's that may need less capacity."""
 CAUGHT_UP_TOKENS = 8
 """A successor has caught up if the stream advanced by at most this many tokens during the last prefetch."""
 CATCH_UP_PREFETCHES = 3
@@ -74,10 +75,10 @@ CATCH_UP_PREFETCHES = 3
 MAX_PREFETCHES = 8
 """After this many prefetches a handover fails, so that a busy successor does not hold up other streams' handovers."""
 MAX_BROKEN_PREFETCHES = 2
-"""A stream stays where it is after this many of its prefetches broke off, because they may be crashing workers."""
+"""A stream stays where it is after this many of its prefetches failed on a worker or lost it, perhaps by a crash."""
 
 # A successor can start a stream "at once" if its predicted queue time is within either of these limits.
-_MAX_QUEUE_STEPS = 2  # In decode steps, each of which is taken to last the candidate's `first_token_ms`.
+_MAX_QUEUE_STEPS = 2  # In decode steps. The candidate's `first_token_ms` is the estimate for one step.
 _MAX_QUEUE_MS = 100.0
 
 _PREFETCH_SUFFIX = ".prefetch-"
@@ -97,7 +98,7 @@ class Handovers:
     """The handovers of one router. Times are milliseconds on the router's clock.
 
     Attributes:
-        leaving: The worker processes that are leaving.
+        leaving: The latest report of the `draining` and `unresponsive` worker processes. `in` tests for either kind.
     """
 
     def __init__(self) -> None:
@@ -141,10 +142,11 @@ class Handovers:
         running_by_tenant = Counter(handover.stream.request.tenant for handover in running)
 
         def order(stream: RequestState) -> tuple[bool, int, float, int]:
+            # The lowest goes first, and each criterion only breaks the ties of those before it.
             return (
                 stream.request.is_background,  # Background work goes last.
                 running_by_tenant[stream.request.tenant],  # Tenants go round robin.
-                stream.moves.retry_at_ms,  # A stream whose handover has failed goes behind the others.
+                stream.moves.retry_at_ms,  # This is 0 if no handover of the stream was tried yet.
                 stream.length,  # Shortest first moves the most streams before the drain's deadline.
             )
 
@@ -158,23 +160,18 @@ class Handovers:
         self._running[stream.handover] = None
         return stream.handover
 
-    def end(self, handover: Handover, now_ms: float, *, failed: bool = False) -> None:
-        """Forget a handover, and delay the next try by `RETRY_MS`.
+    def end(self, handover: Handover, now_ms: float) -> None:
+        """Forget a handover that has switched, was cancelled or is unnecessary. Its stream waits for `RETRY_MS`."""
+        self._forget(handover)
+        handover.stream.moves.retry_at_ms = now_ms + RETRY_MS
 
-        Args:
-            failed: No successor could be prepared. The delay then applies to all streams of the leaving worker.
-                Otherwise it applies only to this stream.
-        """
-        del self._running[handover]
-        stream = handover.stream
-        stream.handover = None
-        if not failed:
-            stream.moves.retry_at_ms = now_ms + RETRY_MS
-            return
+    def fail(self, handover: Handover, now_ms: float) -> None:
+        """Forget a handover that could prepare no successor. All streams of its worker wait for `RETRY_MS`."""
+        self._forget(handover)
 
         # Any other stream of this worker would probably fail too. The stream needs no delay of its own, but
         # `begin_next` sorts by `retry_at_ms`, and so tries the other streams first.
-        stream.moves.retry_at_ms = now_ms
+        handover.stream.moves.retry_at_ms = now_ms
         if handover.source.process in self.leaving:
             self._backoff_until_ms[handover.source.process] = now_ms + RETRY_MS
 
@@ -190,11 +187,10 @@ class Handovers:
             moves.left_unresponsive_worker = True
 
     def switch_candidates(self, handover: Handover, plan: Plan) -> tuple[RankedCandidate, ...]:
-        """Judge the plan of a handover's next prefetch.
+        """Return the candidates with which a stream can switch now, given the plan of its next prefetch.
 
-        Returns:
-            An empty tuple if that prefetch should run. Otherwise the stream should switch now, and these are its
-            candidates: the successor, and then its present worker as a fallback unless that is unresponsive.
+        They are the successor, and then the present worker as a fallback unless that is unresponsive. There are none
+        if the successor is not ready, in which case the prefetch should run.
         """
         on_successor = [option for option in plan.ranked if option.candidate.process == handover.successor]
         if not on_successor or not handover.is_caught_up or handover.successor in self.leaving:
@@ -202,7 +198,8 @@ class Handovers:
         if handover.prefetch.plans_requested > 1:
             return ()  # The prefetch was planned again after a wait, in which the successor may have evicted the cache.
 
-        # A prefetch's plan ranks by the cost to other requests, but now a client is waiting.
+        # The successor may have several candidates, one for each source of the prefix. A prefetch's plan ranks them by
+        # their cost to other requests, but now a client is waiting, so take the fastest.
         best = min(on_successor, key=lambda option: option.candidate.ttft_ms)
         source = handover.source.candidate
         if source.process in self.leaving.unresponsive:
@@ -213,6 +210,10 @@ class Handovers:
             return ()
         draining_fallback = Candidate(source.worker, source.epoch, source.fingerprint, tier=Tier.NONE)
         return best, RankedCandidate(draining_fallback)
+
+    def _forget(self, handover: Handover) -> None:
+        del self._running[handover]
+        handover.stream.handover = None
 
     def _may_begin(self, stream: RequestState, process: Process, now_ms: float) -> bool:
         """Return whether a request on the leaving worker `process` may begin a handover now."""
@@ -244,7 +245,7 @@ def prefetch_request(handover: Handover, request_id: str, now_ms: float) -> Gene
         stop_token_ids=(),
         deadline_ms=handover.stream.request.deadline_ms,
         preferred_worker=_successor_worker(handover),
-        interrupted=True,
+        interrupted=True,  # The prefetch is queued like an interrupted stream.
         prefetch=True,
     )
 
@@ -260,7 +261,7 @@ def record_completed_prefetch(handover: Handover) -> None:
     handover.is_caught_up = tokens_behind <= CAUGHT_UP_TOKENS or handover.completed_prefetches >= CATCH_UP_PREFETCHES
 
 
-def prepared_worker(handover: Handover) -> str:
+def prefetch_target(handover: Handover) -> str:
     """Return the worker onto which a handover has loaded KV cache or is loading it, or an empty string."""
     prefetch = handover.prefetch
     if prefetch.phase in (Phase.ACCEPTED, Phase.STREAMING):

@@ -11,7 +11,7 @@ A request that meets no trouble goes straight through its phases:
     PLANNING   The planner is ranking the workers.
     OFFERED    The plan's best remaining candidate has an offer.
     ACCEPTED   The worker has reserved KV cache, and is restoring or prefilling.
-    STREAMING  The attempt's first tokens (its `Delta`) have arrived. Further tokens bypass the machine; see `output`.
+    STREAMING  The attempt's first tokens (its `Delta`) have arrived. Further ones go to the client without events.
     WAITING    The request is in the router's only queue, which is fair among tenants. A `WaitReason` says why.
     DONE       The request's final delivery (completed, error or cancelled) is sent, and the request is forgotten.
 
@@ -24,11 +24,12 @@ An attempt can end early by a decline, a timeout, a preemption or the loss of it
 An event is handled in three steps:
 
 1. Fences check that it concerns the active attempt of a live request. If not, it is counted and ignored.
-2. It is classified as a `Trigger`, and is likewise ignored if `TABLE` has no row for that in the request's phase.
+2. It is classified as a `Trigger`. It is likewise ignored if `TABLE` does not allow that in the request's phase.
 3. The action runs, and the resulting phase is checked against the row.
 
-The machine also sheds overload, quarantines prompts that crash workers, and hands streams over from leaving workers.
-A handover's prefetches are requests too. They go through the same phases, but have no client to deliver to.
+The machine also sheds load, which means that it fails a new request that would wait too long. It quarantines prompts
+that crash workers, and hands streams over from leaving workers. A handover's prefetches are requests too. They go
+through the same phases, but have no client to deliver to.
 
 A submission is one arrival of a request at this router. A request id can arrive again, for example after an ingress
 has failed over, so each submission has a number of its own. Whatever workers and the network do, each submission gets:
@@ -39,6 +40,7 @@ has failed over, so each submission has a number of its own. Whatever workers an
 
 Throughout, `state` is a `RequestState`. These parts of it decide most branches, and each section below adds its own:
 
+    output            Receives the tokens that bypass the machine, so `delivered` can grow between two events.
     delivered         The number of output tokens that the client has, including those of earlier submissions.
     interrupted       A new attempt would resume a stream that was preempted, or has lost its worker or router.
     finish_reason()   Not None if the delivered tokens complete the answer, even if the worker's result is missing.
@@ -124,7 +126,7 @@ from segue_router.controller.handovers import (
     Handovers,
     prefetch_id,
     prefetch_request,
-    prepared_worker,
+    prefetch_target,
     prepares_next_turn,
     record_completed_prefetch,
 )
@@ -219,12 +221,13 @@ class _FencedError(Exception):
 
 
 class RouterMachine:
-    """Tracks all requests of one router process. It is not reentrant; see `segue.protocol.inbox`.
+    """Tracks all requests of one router process. Call `handle` only after the last event's effects are applied.
 
     Attributes:
         fence: Counts the ignored events by their reason.
         reached: Counts each (phase, trigger, next phase), for the simulator's coverage.
-        uncovered_refused: The number of requests that failed because their model had no worker for too long.
+        uncovered_refused: The number of requests that failed because their model had no ready worker (was uncovered)
+            for too long.
     """
 
     def __init__(self, config: RouterConfig = ROUTER_CONFIG, fence: Fence | None = None) -> None:
@@ -240,12 +243,12 @@ class RouterMachine:
         self._prefetch_numbers = count(1)
         self._last_plan_id = 0
 
-        # The policies.
+        # The policies, which the sections below explain.
         self._tenant_weights = dict(config.tenant_weights)
         self._queue = FairQueue(config.max_queue_size, self._tenant_weights)
         self._wake_rounds = WakeRounds(self._queue, config.max_wakeups_per_slot, wake=self._wake)
         self._starvation = StarvationClocks(self._queue, self._requests, config.starved_ms)
-        self._windows = OfferWindows(config.max_inflight_offers, self._queue)
+        self._offer_windows = OfferWindows(config.max_inflight_offers, self._queue)
         self._backlog = Backlog(self._tenant_weights)
         self._quarantine = Quarantine()
         self._handovers = Handovers()
@@ -274,10 +277,10 @@ class RouterMachine:
         except _FencedError:
             pass
 
-        # The event may have made a handover possible, or freed an offer slot.
+        # The event may have made a handover possible, or let a worker take the offer of a queued request.
         if self._may_begin_handover:
             self._begin_handovers()
-        while (waiter := self._windows.wake_next()) is not None:
+        while (waiter := self._offer_windows.wake_next()) is not None:
             self._wake(waiter)
 
         for state, before, trigger in self._transitions:
@@ -289,9 +292,9 @@ class RouterMachine:
     def _dispatch(self, event: RouterEvent) -> None:
         match event:
             # From the workers' heartbeats and connections.
-            case CapacityFreed():
+            case CapacityFreed():  # A worker may be able to take `event.slots` more requests.
                 self._wake_rounds.start(event.slots)
-            case CoverageChanged():
+            case CoverageChanged():  # For example, a model has gained its first ready worker or lost its last.
                 self._wake_rounds.wake_all()
             case LeavingWorkers():
                 self._on_leaving_workers(event)
@@ -368,6 +371,8 @@ class RouterMachine:
         return counts
 
     # --- Fences, which raise `_FencedError` if the current event must be ignored ---
+    #
+    # `fence.stops` does not raise. It returns its condition, and counts the event if that is true.
 
     def _ignore_if(self, reason: RouterFence, condition: bool) -> None:
         if self.fence.stops(reason, condition, self._event):
@@ -381,7 +386,7 @@ class RouterMachine:
             raise _FencedError
         return state
 
-    def _request_running(self, assignment: AssignmentId, sender: Process | None) -> tuple[RequestState, Attempt]:
+    def _request_of_attempt(self, assignment: AssignmentId, sender: Process | None) -> tuple[RequestState, Attempt]:
         """Return the request whose active attempt is `assignment`, and that attempt. A timer has no `sender`."""
         state = self._live_request(assignment.request_id)
         attempt = state.attempts.active
@@ -460,13 +465,16 @@ class RouterMachine:
     #     TOO_LONG       The input is too long for every worker.
     #
     # For the last three, `kind.code` is the status of the client's error. For the others it is None.
+    #
+    # The planner may save time with a fast path, which ranks only the workers that have the prompt on their device.
+    # Such a plan has not looked up the whole prompt in the catalog, and says nothing about the other workers.
 
     def _request_plan(self, state: RequestState, *, query_catalog: bool, skip_fast_path: bool = False) -> None:
         """Ask the planner for a new plan, unless the request must end or must first wait for its prefetch to stop.
 
         Args:
             query_catalog: Look up the prompt's stored chunks in the catalog, instead of using only cached entries.
-            skip_fast_path: Rank all workers. The fast path ranks only those that have the prompt on their device.
+            skip_fast_path: Rank all workers.
         """
         finish_reason = state.finish_reason()
         if finish_reason is not None:  # Only the worker's result was lost.
@@ -485,18 +493,25 @@ class RouterMachine:
             self._fail(state, StatusCode.UNAVAILABLE, detail)
             return
 
-        if state.handover is not None:
-            must_wait = self._interrupt_handover(state.handover)
-            if must_wait:
+        handover = state.handover
+        if handover is not None:  # The stream's attempt has ended before its handover could switch.
+            # Prefer the worker that has loaded the stream's KV cache, if there is one.
+            state.moves.prepared_worker = prefetch_target(handover) or state.moves.prepared_worker
+            if _must_wait_for_prefetch(handover):
+                self._send_cancel(_active_attempt(handover.prefetch))
                 self._enqueue(state, WaitReason.PREFETCH, timeout_ms=_PREFETCH_STOP_MS)
                 return
+            self._cancel_handover(handover, "the stream was interrupted")
+
+        crashed_at_ms = self._quarantine.suspect_since_ms(state.prompt_key, self._now)
+        suspect = None if crashed_at_ms is None else self._begin_or_continue_suspect_wait(state, crashed_at_ms)
 
         self._last_plan_id += 1
         state.plan_id = self._last_plan_id
         state.plans_requested += 1
         state.phase = Phase.PLANNING
         waiter = state.wait.checked_out
-        starvation = self._starvation.clock_of(state)
+        clock = self._starvation.clock_of(state)
         self._effects.append(
             PlanRequested(
                 request_id=state.request_id,
@@ -507,8 +522,8 @@ class RouterMachine:
                 query_catalog=query_catalog,
                 skip_fast_path=skip_fast_path,
                 waited_for=waiter.reason if waiter else None,
-                reserve_if_declined=starvation is not None and starvation.needs_reservation,
-                suspect=self._describe_suspect(state),
+                reserve_if_declined=clock is not None and clock.needs_reservation,
+                suspect=suspect,
             )
         )
 
@@ -520,14 +535,14 @@ class RouterMachine:
         if plan.obstacle is not None:
             self._on_obstacle(state, plan.obstacle, plan.demand)
         elif plan.ranked:
-            self._on_ranked(state, plan)
+            self._on_plan_with_candidates(state, plan)
         else:
             raise ControllerBugError(state.phase.value, "Planned", "neither candidates nor an obstacle")
 
-    def _on_ranked(self, state: RequestState, plan: Plan) -> None:
+    def _on_plan_with_candidates(self, state: RequestState, plan: Plan) -> None:
         """Act on a plan that has candidates."""
         self._begin_transition(state, Trigger.PLAN_RANKED)
-        if not self._admit_or_shed(state, plan.demand):
+        if not self._join_backlog_or_shed(state, plan.demand):
             return
         if state.prefetch_for is not None and self._switch_if_ready(state.prefetch_for, plan):
             return
@@ -536,7 +551,8 @@ class RouterMachine:
         if must_queue:
             # The request is planned again when it is woken, so it keeps no candidates.
             state.adopt_plan(plan, max_candidates=0, now_ms=self._now)
-            if self._enqueue(state, WaitReason.CAPACITY):
+            is_queued = self._enqueue(state, WaitReason.CAPACITY)
+            if is_queued:  # Its plan has shown free capacity, which the first queued request may now try.
                 self._wake_rounds.start_for_new_request()
         else:
             state.adopt_plan(plan, self.config.max_candidates, self._now)
@@ -551,7 +567,7 @@ class RouterMachine:
             return
 
         state.wait.obstacle = obstacle
-        if not self._admit_or_shed(state, demand):
+        if not self._join_backlog_or_shed(state, demand):
             return
         if obstacle.kind is ObstacleKind.NO_CAPACITY:
             state.wait.no_worker_since_ms = None
@@ -607,7 +623,7 @@ class RouterMachine:
             detail = f"no worker can be reached that serves its model (waited {waited_s:g} s); try again later"
             self._fail(state, StatusCode.UNAVAILABLE, detail)
 
-    def _admit_or_shed(self, state: RequestState, demand: Demand | None) -> bool:
+    def _join_backlog_or_shed(self, state: RequestState, demand: Demand | None) -> bool:
         """Add a planned request to the backlog. If it is new and would wait too long, fail it and return False.
 
         The backlog adds up the `demand`, or predicted device time, of the requests that wait to start or resume.
@@ -637,8 +653,9 @@ class RouterMachine:
 
     # --- Offers ---
     #
-    # A worker may have only a few unanswered offers. Each occupies an offer slot in that worker's window (`_windows`).
-    # A request whose best worker has no free offer slot waits in the queue. Its wakeup reserves a slot for it.
+    # A worker may have only a few unanswered offers, and `_offer_windows` has an offer slot for each. An offer occupies
+    # its slot from `sent` to `answered`. A request whose best worker has no free offer slot waits in the queue.
+    # `wake_next` later sets a slot aside for it, until `release_slot` when the request is offered, queues or ends.
     #
     # `plan.out_of_capacity` is True until an attempt of the plan fails for any reason other than overload.
 
@@ -650,39 +667,39 @@ class RouterMachine:
 
         workers_seem_full = plan.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in plan.records)
         if workers_seem_full:
-            # Skip the candidates that have no free offer slot. A wait for a slot ends in a new plan, so the request
-            # would be declined in plan after plan and never queue for capacity. Its offers would keep the windows full.
-            plan.keep_candidates(lambda candidate: self._windows.can_offer(state.request_id, candidate.process))
+            # Skip the candidates that have no free offer slot, so that the plan runs out and the request queues for
+            # capacity. A wait for a slot would end in a new plan, whose offers the full workers would decline again.
+            plan.keep_candidates(lambda candidate: self._offer_windows.can_offer(state.request_id, candidate.process))
 
         is_out_of_retries = state.failures.count >= self.config.max_attempts
         if is_out_of_retries or not plan.remaining:
             self._record_decision(state)
-            # A fast-path plan ranks only a few workers, so it cannot show that all are full.
             was_fast_path = plan.source.is_fast_path
-            if plan.out_of_capacity and not was_fast_path and not is_out_of_retries:
+            all_workers_are_full = plan.out_of_capacity and not was_fast_path
+            if all_workers_are_full and not is_out_of_retries:
                 self._enqueue(state, WaitReason.CAPACITY)
-            else:
+            else:  # This fails the request if it is out of retries.
                 self._request_plan(state, query_catalog=True, skip_fast_path=was_fast_path)
             return
 
         best = plan.ranked[plan.remaining[0]]
-        if self._windows.can_offer(state.request_id, best.candidate.process):
+        if self._offer_windows.can_offer(state.request_id, best.candidate.process):
             self._send_offer(state, best)
         else:
             self._record_decision(state)
             self._enqueue(state, WaitReason.OFFER_SLOT, process=best.candidate.process)
 
     def _send_offer(self, state: RequestState, best: RankedCandidate) -> None:
-        """Begin an attempt on `best`, which is the plan's best remaining candidate."""
+        """Begin an attempt on `best`, which is the plan's best remaining candidate, and remove it from those."""
         attempt = state.begin_attempt(self._now)
         candidate = attempt.candidate
         state.phase = Phase.OFFERED
         self._by_process.setdefault(attempt.process, {})[state.request_id] = state
-        self._windows.release_slot(state.request_id)
-        self._windows.sent(attempt.process)
+        self._offer_windows.release_slot(state.request_id)
+        self._offer_windows.sent(attempt.process)
 
-        # A request has a starvation clock while it is its tenant's oldest one that waits for the model. If it is
-        # starved, every offer says for how long. Only the plan's `reserve_on` worker is asked to reserve capacity.
+        # Every offer of a starved request says how long it has waited (see "The queue" below). Only the plan's
+        # `reserve_on` worker is asked for a starvation reservation.
         reserve_if_declined = candidate.worker == state.plan.source.reserve_on
         starved_ms = 0
         clock = self._starvation.clock_of(state)
@@ -717,7 +734,7 @@ class RouterMachine:
     def _on_reply(self, event: ReplyReceived) -> None:
         reply = event.reply
         try:
-            state, attempt = self._request_running(reply.assignment, sender=(event.worker, reply.epoch))
+            state, attempt = self._request_of_attempt(reply.assignment, sender=(event.worker, reply.epoch))
         except _FencedError:
             if reply.accepted and not self._is_active(reply.assignment):
                 # The cancel that was sent at the offer's timeout may have overtaken the offer, so cancel again.
@@ -740,10 +757,10 @@ class RouterMachine:
         """Enter ACCEPTED: free the offer slot, and take the request out of the queue for good."""
         state.phase = Phase.ACCEPTED
         state.wait.admitted = True
-        # Routing has had the prompt's hashes since the offer. Free them here, because a stream may run for minutes.
+        # The plan's `prompt` has the chunk hashes for `LoadAssumed`. Free them, because a stream may run for minutes.
         state.plan.source = replace(state.plan.source, prompt=NO_PROMPT)
 
-        self._windows.answered(attempt.process)
+        self._offer_windows.answered(attempt.process)
         self._wake_rounds.on_accepted(state.request_id, was_woken=state.wait.checked_out is not None)
         self._leave_queue(state)
         self._effects += [CancelTimer(attempt.offer_timer), OfferAccepted(attempt.assignment)]
@@ -761,7 +778,7 @@ class RouterMachine:
         self._retry(state, rule, Outcome.DECLINED, detail, decline=reply.reason)
 
     def _on_offer_timeout(self, event: OfferTimedOut) -> None:
-        state, _ = self._request_running(event.assignment, sender=None)
+        state, _ = self._request_of_attempt(event.assignment, sender=None)
         self._begin_transition(state, Trigger.OFFER_TIMEOUT)
         state.failures.double_offer_timeout()
         # The worker is probably overloaded, so the timeout is treated like a decline for lack of capacity.
@@ -774,8 +791,9 @@ class RouterMachine:
 
     def _on_delta(self, event: DeltaReceived) -> None:
         delta = event.delta
-        state, attempt = self._request_running(delta.assignment, sender=(event.worker, delta.epoch))
-        if state.output.reject_unless_next(delta, event):
+        state, attempt = self._request_of_attempt(delta.assignment, sender=(event.worker, delta.epoch))
+        is_fenced = state.output.reject_unless_next(delta, event)  # It is malformed, repeats tokens or leaves a gap.
+        if is_fenced:
             return
         self._begin_transition(state, Trigger.DELTA)
         if state.phase is Phase.OFFERED:
@@ -844,7 +862,7 @@ class RouterMachine:
 
     def _on_result(self, event: ResultReceived) -> None:
         result = event.result
-        state, attempt = self._request_running(result.assignment, sender=(event.worker, result.epoch))
+        state, attempt = self._request_of_attempt(result.assignment, sender=(event.worker, result.epoch))
         delivered_by_attempt = state.delivered - attempt.resumed_at
         missing_tokens = result.usage.generated_tokens - delivered_by_attempt
 
@@ -871,7 +889,7 @@ class RouterMachine:
                 state.attempts.preempted = True
                 if delivered_by_attempt:
                     # Count as a new arrival. Otherwise answers that preempt each other would always be older than a
-                    # request that has never run. Only the oldest request can count as starved and get a reservation.
+                    # request that has never run. Only the oldest request can count as starved.
                     state.wait.arrival = next(self._arrivals)
                 self._retry(state, retries.PREEMPTED, Outcome.PREEMPTED, "preempted for another request")
 
@@ -889,7 +907,7 @@ class RouterMachine:
 
     def _on_completed(self, state: RequestState, attempt: Attempt, result: Result) -> None:
         state.attempts.record_completion(attempt, result)
-        if _was_predictable(state):
+        if _may_calibrate_predictions(state):
             self._effects.append(attempt.measurement())
         self._report_success(state, attempt)
         self._end_attempt(state, Outcome.COMPLETED, detail="")
@@ -901,7 +919,7 @@ class RouterMachine:
         self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=True))
 
     def _on_route_dropped(self, event: RouteDropped) -> None:
-        state, _ = self._request_running(event.assignment, sender=(event.worker, event.epoch))
+        state, _ = self._request_of_attempt(event.assignment, sender=(event.worker, event.epoch))
         self._begin_transition(state, Trigger.ROUTE_DROPPED)
         if state.phase is Phase.OFFERED:  # The worker never answered.
             rule = retries.WORKER_FAILED
@@ -965,7 +983,7 @@ class RouterMachine:
         state.plan.records.append(attempt.record(outcome, decline, detail))
 
         if state.phase is Phase.OFFERED:
-            self._windows.answered(attempt.process)
+            self._offer_windows.answered(attempt.process)
             self._effects.append(CancelTimer(attempt.offer_timer))
         if cancel:
             self._send_cancel(attempt)
@@ -992,8 +1010,14 @@ class RouterMachine:
     #        ^                  |
     #        +-----_enqueue-----+
     #
-    # `_wake_rounds` wakes one request for each free capacity slot, where a worker can take one more request. If
-    # that request cannot use the capacity, `pass_slot_on` wakes the next one. Both call `_wake` synchronously.
+    # `_wake_rounds` wakes one request for each further request that the workers may be able to take. It calls such a
+    # unit of capacity a slot, which is unrelated to an offer slot. If the woken request cannot use the capacity,
+    # `pass_slot_on` wakes the next one. `_wake_rounds` calls `_wake` synchronously.
+    #
+    # Small requests could thus overtake a large one forever. `_starvation` therefore keeps a clock for the oldest
+    # request that waits for capacity, for each tenant and model. After `config.starved_ms`, and then periodically,
+    # `_on_starved` sets the clock's `needs_reservation`. The request's next plan then names one worker, which makes a
+    # starvation reservation if it declines the offer.
 
     def _enqueue(
         self, state: RequestState, reason: WaitReason, *, process: Process | None = None, timeout_ms: float = math.inf
@@ -1004,7 +1028,7 @@ class RouterMachine:
             process: The worker for whose offer slot the request waits.
             timeout_ms: The request is woken after this time at the latest.
         """
-        self._windows.release_slot(state.request_id)
+        self._offer_windows.release_slot(state.request_id)
         waiter = state.queue_entry(reason, process)
         if state.wait.checked_out is not None:
             state.wait.checked_out = None
@@ -1072,12 +1096,15 @@ class RouterMachine:
             self._effects.append(CancelTimer(state.wait.timer))
             state.wait.timer = None
 
-    # --- Lost workers, and prompts that may have crashed them (see `quarantine`) ---
+    # --- Lost workers, and prompts that may have crashed them ---
     #
-    # `state.prompt_key` is the hash by which a crash report names a prompt (`named_prompts`). The first report makes
-    # the prompt a suspect, and the second quarantines it. A prompt is also quarantined if its request loses too many
-    # workers. A loss counts against a request if `crashes.broke_off_on` names that process, which means that the
-    # request's attempt was cut short there and no token has arrived since.
+    # `state.prompt_key` is the hash by which a crash report names a prompt (`named_prompts`). The rules are:
+    #
+    # - The first report makes the prompt a suspect. The planner sends a suspect to the newest worker, and may make it
+    #   wait for a restarted one for half of the time to its deadline. A first token clears the suspicion.
+    # - The second report quarantines the prompt, and its requests then fail instead of being planned.
+    # - A prompt is also quarantined if its request loses too many workers. `crashes.broke_off_on` is the process on
+    #   which the request's attempt was cut short, until the next token. Only the loss of that process counts.
 
     def _on_worker_unavailable(self, event: WorkerUnavailable) -> None:
         process = (event.worker, event.epoch)
@@ -1143,25 +1170,22 @@ class RouterMachine:
             self._record_decision(state)
             self._request_plan(state, query_catalog=True)
 
-    def _describe_suspect(self, state: RequestState) -> Suspect | None:
-        """Describe the request for the planner if its prompt is a suspect. The first call begins its wait."""
-        crashed_at_ms = self._quarantine.suspect_since_ms(state.prompt_key, self._now)
-        if crashed_at_ms is None:
-            return None
-
+    def _begin_or_continue_suspect_wait(self, state: RequestState, crashed_at_ms: float) -> Suspect:
+        """Fix the end of a suspect's wait at its first plan, and return what the planner must know about it."""
         crashes = state.crashes
         if crashes.suspect_wait_end_ms is None:
             crashes.suspect_wait_end_ms = (self._now + state.deadline.at_ms) / 2  # Halfway to the deadline.
         return Suspect(crashed_at_ms, may_wait=self._now + SUSPECT_RECHECK_MS <= crashes.suspect_wait_end_ms)
 
-    # --- Handovers (see `handovers` for a worked example) ---
+    # --- Handovers (the module `handovers` has a worked example) ---
     #
     # 1. `_start_prefetch` loads the stream's KV cache onto a successor, while the stream runs on.
     # 2. `_on_prefetch_ended` starts another prefetch, for the tokens that were generated meanwhile.
     # 3. `_switch_if_ready` sees each prefetch's plan. Once the successor has caught up, the stream takes that plan.
     #
     # A `Handover` has the client's request (`stream`), its attempt on the leaving worker (`source`) and the current
-    # `prefetch`. `is_streaming` means that the source attempt still runs. `stream.moves` outlasts the handover.
+    # `prefetch`. `is_streaming` means that the source attempt still runs. `stream.moves` is the stream's history of
+    # handovers, which outlasts each of them.
 
     def _on_leaving_workers(self, leaving: LeavingWorkers) -> None:
         no_longer_needed = self._handovers.set_leaving(leaving)
@@ -1238,7 +1262,10 @@ class RouterMachine:
                 return
 
         # The handover has failed if its stream is still on the leaving worker. Otherwise it has become unnecessary.
-        self._handovers.end(handover, self._now, failed=handover.is_streaming)
+        if handover.is_streaming:
+            self._handovers.fail(handover, self._now)
+        else:
+            self._handovers.end(handover, self._now)
         self._may_begin_handover = True
         stream = handover.stream
         if stream.phase is Phase.WAITING:  # It was interrupted, and has waited for the prefetch to stop.
@@ -1251,7 +1278,7 @@ class RouterMachine:
         if not ranked:
             return False
         successor = ranked[0].candidate
-        if not self._windows.can_offer(stream.request_id, successor.process):
+        if not self._offer_windows.can_offer(stream.request_id, successor.process):
             return False  # Waiting for an offer slot would stall the stream.
         if not self._try_transition(stream, Trigger.HANDED_OVER):
             raise ControllerBugError(stream.phase.value, Trigger.HANDED_OVER.value, "a switch without a running stream")
@@ -1274,24 +1301,8 @@ class RouterMachine:
             self._offer_next(stream)
         return True
 
-    def _interrupt_handover(self, handover: Handover) -> bool:
-        """Stop the prefetch of a stream whose attempt has ended, and return whether the stream must wait for that.
-
-        The stream needs the prefetch's pages and the KV cache that was loaded into them. A worker therefore sends the
-        result of a cancelled prefetch only after it has released the pages and advertised the KV cache.
-        """
-        stream = handover.stream
-        stream.moves.prepared_worker = prepared_worker(handover) or stream.moves.prepared_worker
-
-        is_loading = handover.prefetch.phase is Phase.ACCEPTED
-        has_waited = stream.wait.checked_out is not None  # The stream was just woken, and does not wait twice.
-        if is_loading and not has_waited:
-            self._send_cancel(_active_attempt(handover.prefetch))
-            return True
-        self._cancel_handover(handover, "the stream was interrupted")
-        return False
-
     def _cancel_handover(self, handover: Handover, detail: str) -> None:
+        """End a handover and its prefetch at once. The stream is left as it is."""
         # When several handovers are cancelled together, ending one can wake the prefetch of another, which may fail.
         if handover not in self._handovers:
             return
@@ -1336,7 +1347,7 @@ class RouterMachine:
         self._backlog.discard(state.request)
         if state.output.tokens and not state.request.prefetch:
             self._backlog.record_output(state.request, len(state.output.tokens))
-        self._windows.release_slot(state.request_id)
+        self._offer_windows.release_slot(state.request_id)
         self._leave_queue(state)
         state.phase = Phase.DONE
         del self._requests[state.request_id]
@@ -1371,6 +1382,17 @@ def _completion(state: RequestState, reason: FinishReason) -> CompletedDelivery:
     return CompletedDelivery(state.request_id, reason, state.usage(), state.attempts.served())
 
 
+def _must_wait_for_prefetch(handover: Handover) -> bool:
+    """Return whether an interrupted stream must wait for its prefetch to stop before it is planned again.
+
+    The stream needs the prefetch's pages and the KV cache that was loaded into them. A worker therefore sends the
+    result of a cancelled prefetch only after it has released the pages and advertised the KV cache.
+    """
+    is_loading = handover.prefetch.phase is Phase.ACCEPTED
+    has_waited = handover.stream.wait.checked_out is not None  # The stream was just woken, and does not wait twice.
+    return is_loading and not has_waited
+
+
 def _queues_behind_others(state: RequestState) -> bool:
     """Return whether a request with candidates must first queue behind any requests that wait for capacity."""
     if state.wait.checked_out is not None:  # The queue has just chosen it.
@@ -1384,7 +1406,7 @@ def _queues_behind_others(state: RequestState) -> bool:
     return state.attempts.last is None and not state.interrupted
 
 
-def _was_predictable(state: RequestState) -> bool:
+def _may_calibrate_predictions(state: RequestState) -> bool:
     """Return whether the timings of the request's last attempt may calibrate the predictions of TTFT."""
     request = state.request
     if request.preferred_worker or state.moves.has_switched:

@@ -168,7 +168,7 @@ async def running(
             client = httpx2.AsyncClient(base_url=url, timeout=TIMEOUT_S, verify=False)
             try:
                 await until(lambda: ingress.tunnels.counters.up == len(routers), "routers connected")
-                await until(lambda: not ingress.tokenizers._loads, "the first loads of tokenizers ended")
+                await until(lambda: not ingress.tokenizers._loading, "the first loads of tokenizers ended")
                 yield Harness(ingress, service, routers, catalog, client)
             finally:
                 await client.aclose()

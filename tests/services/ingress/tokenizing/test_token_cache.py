@@ -13,8 +13,10 @@ from tokenizers import AddedToken
 from segue.token_ids import TokenIds
 from segue_ingress.conversation.messages import Conversation, Message
 from segue_ingress.tokenizing.chat_prompt import build_chat_prompt, cache_turn
+from segue_ingress.tokenizing.pieces import Piece
+from segue_ingress.tokenizing.split_tokens import compile_split_pattern
 from segue_ingress.tokenizing.token_cache import CacheScope, TokenCache, _size_bytes
-from segue_ingress.tokenizing.tokenizer import LocalTokenizer, Piece, _split_pattern
+from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from tests.services.ingress.support.models import END, byte_level, decode, load_model, write_folder
 
 SCOPE = CacheScope(tenant="a", model="m")
@@ -137,7 +139,7 @@ def test_splitting_at_a_split_point_preserves_ids(parts: list[str]) -> None:
     tokenizer = byte_level()
     text = "".join(parts)
 
-    pattern = _split_pattern(list(tokenizer.get_added_tokens_decoder().values()))
+    pattern = compile_split_pattern(list(tokenizer.get_added_tokens_decoder().values()))
     assert isinstance(pattern, re.Pattern)
     whole = tokenizer.encode(text, add_special_tokens=False).ids
     for match in pattern.finditer(text):
@@ -152,12 +154,15 @@ def test_context_dependent_special_tokens_are_not_split_points() -> None:
         return AddedToken(content, **({"special": True, "normalized": False} | traits))
 
     assert (
-        _split_pattern([token("<a>", lstrip=True), token("<b>", normalized=True), token("<c>", single_word=True)])
+        compile_split_pattern(
+            [token("<a>", lstrip=True), token("<b>", normalized=True), token("<c>", single_word=True)]
+        )
         is None
     )
-    assert _split_pattern([token("<a>"), token("x<", special=False)]) is None  # `x<` ends with the beginning of `<a>`
-    assert _split_pattern([token("<a>"), token("x<a>y", special=False)]) is None  # `<a>` inside another
-    kept = _split_pattern([token("<a>"), token("</a>")])
+    # `x<` ends with the beginning of `<a>`.
+    assert compile_split_pattern([token("<a>"), token("x<", special=False)]) is None
+    assert compile_split_pattern([token("<a>"), token("x<a>y", special=False)]) is None  # `<a>` inside another
+    kept = compile_split_pattern([token("<a>"), token("</a>")])
     assert kept is not None
     assert kept.findall("<a></a>") == ["<a>", "</a>"]
 

@@ -92,7 +92,7 @@ def test_request_that_ends_while_held_passes_its_slot_on(cause: str) -> None:
     assert driver.machine.phase("r3") is Phase.PLANNING
     # A request that ends while being planned must release its reserved slot.
     driver.feed(events.RequestCancelled("r3"))
-    assert driver.machine.waiting == 0 and len(driver.machine._windows._reserved_count) == 0
+    assert driver.machine.waiting == 0 and len(driver.machine._offer_windows._reserved_count) == 0
 
 
 def test_offer_timeouts_are_limited_only_by_the_deadline() -> None:

@@ -23,7 +23,7 @@ def test_first_seeds_leave_no_state_in_the_fair_queue() -> None:
         for machine in (router.machine for router in world.cluster.routers.values()):
             assert not (machine._queue._subqueues or len(machine._backlog) or len(machine._starvation))
             assert not (machine._wake_rounds._tried_this_round or machine._wake_rounds._further_wakeups)
-            assert not (machine._windows._unanswered or machine._windows._reserved_for)
+            assert not (machine._offer_windows._unanswered or machine._offer_windows._reserved_for)
 
 
 @pytest.mark.slow
