@@ -16,5 +16,5 @@ if __name__ == "__main__":
     from segue_router.tunnel_pool.core.machine import PoolCore
 
     replace_attribute(replacement, "SHADOW_ROTATION_S", _ROTATION_S)
-    log_calls(PoolCore, "_retire_predecessor", REPLACED, lambda _, retired: retired)
+    log_calls(PoolCore, "_retire_victim_of", REPLACED, lambda _, retired: retired)
     run_wrapped_module()

@@ -1,7 +1,11 @@
 """Build the router from its components, start it and shut it down gracefully.
 
-Components `feed` events to `RouterMachine`, and `Interpreter` applies the effects that it returns. The package's
-docstring says what each component does.
+A request takes this path through the components:
+
+    ingress --tunnel--> AttachServer --> RouterMachine --> Assignments --tunnel--> worker
+
+`RouterMachine` is the state machine that decides what happens to each request. The components `feed` it events, and
+`Interpreter` applies the effects that it returns, such as asking `Planner` to rank the workers or sending an offer.
 """
 
 from __future__ import annotations
@@ -84,8 +88,7 @@ class Router:
         self.lookups = ChunkLookup(catalog, FactCache(settings.fact_config()), self.metrics, spawn)
 
         # Worker connections. `fleet` is routing's view of the live workers, which `monitor` updates from their
-        # heartbeats. `assignments` sends offers and receives tokens, over a tunnel or else a direct gRPC call.
-        # `coverage` and `hold_log` deal with the requests whose model has no ready worker.
+        # heartbeats. `workers` owns the pool of tunnels to them, and `worker_routes` indexes the routes on these.
         fleet = Fleet(settings.routing_config(), _log_suspension)
         codec = TunnelCodec()
         self.worker_routes = Registry()
@@ -97,15 +100,20 @@ class Router:
             settings.pool,
             router_id=router_id,
             crashed=partial(service.stop, "the tunnel pool crashed"),
-            readiness=lambda _: self.readiness.update(),
+            readiness=lambda _pool_readiness: self.readiness.update(),
         )
         self.direct_calls = DirectCalls(service.transport, self.workers.addresses)
+
+        # If a model has no ready worker, `coverage` decides whether its requests wait, fail or use a direct call.
+        # `hold_log` logs when such requests begin and cease to wait.
         self.coverage = Coverage(
             fleet,
             policy=lambda: self.workers.pool.policy,
             may_call=lambda endpoint: endpoint.address in self.workers.addresses(endpoint.worker),
         )
         self.hold_log = HoldLog(self.machine, self.models, fleet, policy=lambda: self.workers.pool.policy)
+
+        # `assignments` sends offers and receives tokens, over a tunnel or else a direct gRPC call.
         self.assignments = Assignments(
             codec,
             fleet,
@@ -165,10 +173,13 @@ class Router:
             StartError: If the port is taken or the catalog stays unavailable for `startup_wait_s`.
         """
         service = self._service
+        # `enter` opens a context manager, which the service exits at shutdown.
         await service.enter(self.ingress_routes)
         await service.enter(self.worker_routes)
         await service.enter(self.workers.pool)
         _export_metrics(self, service.metrics)
+
+        # The Attach RPC carries the tunnels, so `attach` serves it on raw bytes in place of the servicer.
         register = with_attach(router_pb2_grpc.add_RouterServicer_to_server, SERVICE, self.attach.serve)
         service.add(self.servicer, register, SERVICE)
         service.on_drain(self.drain)
@@ -198,13 +209,13 @@ class Router:
         deadline = loop.time() + grace_s
         try:
             self.servicer.draining = True
-            self.attach.drain()
+            self.attach.drain()  # Closes each ingress's tunnel once it is idle.
 
             # No request can finish after the interpreter has crashed.
             timeout_s = 0.0 if self.interpreter.stopped else max(0.0, grace_s - _CLOSE_MARGIN_S)
             if not await self.requests.wait_idle(timeout_s):
                 log.warning("handing unfinished requests back to their ingresses", requests=len(self.requests))
-            self.attach.close()
+            self.attach.close()  # Closes the other tunnels, and cancels their requests.
 
             # Use the rest of the grace period to close the workers' tunnels and to store the last decisions.
             with suppress(TimeoutError):
@@ -245,6 +256,7 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
     machine = router.machine
     monitor = router.monitor
     export_pool_metrics(router.workers.pool, exporter)
+    # Each field of these counters becomes a metric. The empty name adds no prefix to the field's name.
     exporter.export("", router.endpoints.counters)
     exporter.export("", router.decision_writer.counters)
 
@@ -293,7 +305,7 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
 
 
 def _ignored_messages(router: Router) -> dict[tuple[str, ...], float]:
-    """Count the messages that could not be used, and the heartbeats that the registry rejected."""
+    """Count the messages that could not be used, and the heartbeats that the monitor rejected."""
     rejected = Counter({reason.value: count for reason, count in router.monitor.registry.rejected.items()})
     by_peer = {"ingress": router.attach.codec.counts, "worker": router.monitor.codec.counts + rejected}
     return {(peer, reason): count for peer, counts in by_peer.items() for reason, count in counts.items()}

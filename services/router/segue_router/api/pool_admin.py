@@ -86,7 +86,7 @@ class PoolAdmin:
 
         # A writer's `bound` is the number of its open routes.
         writers = self._pool.status().pool.writers
-        routes = sum(view.bound for view in writers if view.worker == worker and address in ("", view.address))
+        routes = sum(view.open_routes for view in writers if view.worker == worker and address in ("", view.address))
         return router_pb2.DrainEndpointResponse(endpoints=len(keys), routes=routes)
 
     def swap(self) -> router_pb2.SwapGenerationResponse:

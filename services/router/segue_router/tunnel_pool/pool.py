@@ -52,7 +52,7 @@ from segue.tunnel import (
 from segue.tunnel.registry import run_callback
 from segue_router.tunnel_pool.core.events import (
     BeginShutdown,
-    BindHeld,
+    BindWaiting,
     CloseWriter,
     CommitGeneration,
     Connected,
@@ -382,7 +382,7 @@ class TunnelPool:
         try:
             # A dial may be meant to replace a writer, which no other dial can replace meanwhile. If the new tunnel is
             # never published, leaving this block lets a later dial try again.
-            with self._core.replacements.reservation(dial.writer):
+            with self._core.replacements.cancel_on_exit(dial.writer):
                 async with self._open_tunnel(dial.endpoint, self._handlers) as tunnel:
                     async with self._guard:
                         published = self._publish(dial, tunnel)
@@ -497,7 +497,7 @@ class TunnelPool:
         if effects.retry_binds:  # Wake the binds that wait now. Later ones wait for the new event.
             self._retry_binds.set()
             self._retry_binds = asyncio.Event()
-        if effects.released:
+        if effects.shutdown_complete:
             self._shutdown_complete.set()
         if effects.wake_at is not None:
             self._set_tick_timer(effects.wake_at)
@@ -576,7 +576,7 @@ class TunnelPool:
         retry_binds = self._retry_binds
         self._waiting_binds += 1
         try:
-            self._feed(BindHeld(target))
+            self._feed(BindWaiting(target))
             await retry_binds.wait()
         finally:
             self._waiting_binds -= 1

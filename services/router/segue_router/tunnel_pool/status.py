@@ -102,7 +102,7 @@ def _writer_to_proto(view: WriterView) -> pool_pb2.PoolWriter:
         epoch=view.epoch,
         age_ms=_to_ms(view.age_s),
         contour_ms=_to_ms(view.contour_age_s),
-        routes=view.bound,  # Open routes.
+        routes=view.open_routes,
         idle_ms=_to_ms(view.idle_s),
         degraded=view.degraded,
         replacement=view.replacement.value,

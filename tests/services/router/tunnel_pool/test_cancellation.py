@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from segue.tunnel import Registry
-from segue_router.tunnel_pool.core.endpoints import MAP_STABLE_READS
+from segue_router.tunnel_pool.core.debouncer import MAP_STABLE_READS
 from segue_router.tunnel_pool.core.generation import GenerationKey
 from segue_router.tunnel_pool.core.inventory import Contour, Transition
 from segue_router.tunnel_pool.core.model import WorkerTarget
@@ -160,7 +160,7 @@ async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.Mon
                         assert victim.last_transition is Transition.REPLACED
                     else:
                         # The victim returned to Open, although another dial may have reserved it since.
-                        assert dial.writer not in dict(core.replacements), "the victim is not Open again"
+                        assert dial.writer not in core.replacements.victims(), "the victim is not Open again"
                         core.replacements.check()
                         assert victim.active
                         assert dial.writer not in core.inventory

@@ -114,7 +114,7 @@ async def test_bind_skips_a_writer_with_a_full_queue() -> None:
         for route in routes:
             route.close()
         await harness.registry.wait_idle(TIMEOUT_S)
-        assert harness.pool.status().pool.bound == 0
+        assert harness.pool.status().pool.open_routes == 0
 
 
 @virtual_time

@@ -88,7 +88,7 @@ def active(harness: Harness) -> Counter[str]:
 def routes(harness: Harness) -> dict[str, int]:
     """Count the open routes by address family."""
     writers = harness.router.workers.pool.status().pool.writers
-    return {family: sum(view.bound for view in writers if view.family == family) for family in LOOPBACK}
+    return {family: sum(view.open_routes for view in writers if view.family == family) for family in LOOPBACK}
 
 
 @pytest.mark.usefixtures("spread_routes")

@@ -4,41 +4,28 @@
 three reasons:
 
 1. An endpoint has fewer Active writers than its floor, the target number.
-2. A pending generation, which will replace the current writers, has fewer than the floor for an endpoint.
+2. A pending generation, which will replace the active one, has fewer writers than the floor for an endpoint.
 3. A single writer, the victim, is due to be replaced. This tests that dials to its endpoint still work.
 
 For example, an endpoint with a floor of 3, one Active writer and one dial in flight needs one more dial. `Refill` then
 applies backoff and the limit on concurrent dials. Nothing here does I/O: `TunnelPool` performs the returned dials.
-Times are the caller's monotonic seconds.
 
-The decisions depend on this state of the pool's other components:
-
-    generations.active      The number of the generation whose writers take routes.
-    generations.committed   The endpoint map for which the active generation was built. None before the first map.
-    generations.pending     The generation that is being dialed to succeed it, or None. With `replace_all`, it needs
-                            new writers to every endpoint. Otherwise it takes over the existing Active writers.
-    generations.current     The numbers of the active and the pending generation.
-
-    entry.listed            The endpoint is in the latest stable map. An unlisted one is kept for a grace period.
-    entry.drained           An operator has taken the endpoint out of use.
-    endpoints.dialable()    The endpoints that are not drained.
-    endpoints.listed()      The endpoints that are listed and not drained.
-
-    record.in_generation    The writer is Warm or Active, and is not being closed.
-    refill.dials            The dials in flight, by the id of the writer that each will become.
+An endpoint is listed while it is in the catalog's endpoint map. After it has left the map, it stays dialable for a
+grace period. An endpoint that an operator has drained is not dialable. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
-from operator import itemgetter
+from operator import attrgetter
 from typing import NamedTuple
 
+from segue_router.tunnel_pool.core.coverage import count_coverage, sole_endpoints
 from segue_router.tunnel_pool.core.endpoints import EndpointSet
 from segue_router.tunnel_pool.core.floor import FloorTarget
 from segue_router.tunnel_pool.core.generation import Generations, is_fresh
-from segue_router.tunnel_pool.core.inventory import Inventory, count_coverage, sole_endpoints
+from segue_router.tunnel_pool.core.inventory import Inventory
 from segue_router.tunnel_pool.core.model import Cell, EndpointKey
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 from segue_router.tunnel_pool.core.refill import Dial, DialRequest, Refill
@@ -50,6 +37,12 @@ class StartedDials(NamedTuple):
 
     dials: list[Dial]
     retry_at: float | None
+
+
+class _RankedRequest(NamedTuple):
+    request: DialRequest
+    failures: int  # The endpoint's consecutive failed dials.
+    writer_number: int  # The request would add the endpoint's nth writer, counting dials and earlier requests.
 
 
 class Dialer:
@@ -73,7 +66,8 @@ class Dialer:
         self._refill = refill
         self._replacements = replacements
         self._rotation = Rotation()
-        # The needed dials that the last `start_needed` could not start, by their endpoint's cells.
+        # The needed dials that the last `start_needed` could not start, by their endpoint's cells, because
+        # the limit on concurrent dials applies per cell.
         self._queued: dict[tuple[Cell, ...], deque[DialRequest]] = {}
 
     def start_needed(self, floors: Mapping[EndpointKey, FloorTarget], policy: PoolPolicy, now: float) -> StartedDials:
@@ -88,39 +82,33 @@ class Dialer:
             return StartedDials([], retry_at=None)
 
         requests = self._in_dial_order(requests)
-        allowed = self._refill.allowed(requests, now, self.outage_endpoints())
-
-        # An endpoint can have several equal requests, so count how many of each are allowed and queue the rest.
-        # Replacements and failing endpoints are not urgent, and wait for the next reconciliation instead.
-        allowed_counts = Counter(allowed.requests)
-        for request in requests:
-            if allowed_counts[request]:
-                allowed_counts[request] -= 1
-            elif request.replaces is None and not self._refill.failures(request.endpoint.key):
-                self._queued.setdefault(request.endpoint.cells, deque()).append(request)
+        allowed = self._refill.select_allowed(requests, now, self.outage_endpoints())
+        self._queue_remaining(requests, allowed.requests)
         return StartedDials(self._begin(allowed.requests, now), allowed.retry_at)
 
     def start_queued(self, now: float) -> list[Dial]:
         """Start queued dials in place of finished ones, between two reconciliations.
 
         A queued request that may no longer start is dropped. The next `start_needed` repeats it if it is still needed.
+        Only `start_needed` applies the shorter backoff of outage mode.
         """
         dials = []
         for cells, queue in self._queued.items():
             while queue and self._refill.has_capacity(cells):
                 request = queue.popleft()
                 if self._endpoints.get(request.endpoint.key) is not None:
-                    dials += self._begin(self._refill.allowed([request], now).requests, now)
+                    allowed = self._refill.select_allowed([request], now)
+                    dials += self._begin(allowed.requests, now)
         return dials
 
     def obsolete(self) -> list[Dial]:
         """Return the dials in flight that are no longer needed."""
-        current_generations = self._generations.current
-        replacing = {new_writer for new_writer, _victim in self._replacements}
+        current_generations = self._generations.current_numbers
+        victims = self._replacements.victims()
         dials = []
         for dial in self._refill.dials.values():
             generation_is_gone = dial.generation not in current_generations
-            victim_is_gone = dial.replaces is not None and dial.writer not in replacing
+            victim_is_gone = dial.replaces is not None and dial.writer not in victims
             if generation_is_gone or victim_is_gone:
                 dials.append(dial)
         return dials
@@ -144,14 +132,14 @@ class Dialer:
     def _active_generation_dials(self, floors: Mapping[EndpointKey, FloorTarget]) -> list[DialRequest]:
         """Return the dials that bring the active generation's endpoints to their floor."""
         generation = self._generations.active
-        committed = self._generations.committed
-        committed_endpoints = committed.by_key if committed is not None else {}
+        active_map = self._generations.active_map
+        active_endpoints = active_map.by_key if active_map is not None else {}
         requests = []
         for entry in self._endpoints:
             key = entry.endpoint.key
-            # An endpoint that joined the map after the last commit is dialed for the pending generation instead.
+            # An endpoint that is newer than the active generation's map is dialed for the pending generation instead.
             # An unlisted endpoint is still refilled here, because the catalog may have dropped it by mistake.
-            is_new = entry.listed and key not in committed_endpoints
+            is_new = entry.listed and key not in active_endpoints
             if entry.drained or is_new:
                 continue
 
@@ -171,10 +159,10 @@ class Dialer:
             return []
 
         generation = pending.key.generation
-        # Unless it replaces every writer, the pending generation takes over the active one's writers and dials.
+        # Without `replace_all`, the pending generation takes over the active generation's writers and dials.
         usable_generations = {generation} if pending.replace_all else {generation, self._generations.active}
         requests = []
-        for endpoint in self._endpoints.listed():
+        for endpoint in self._endpoints.dialable_and_listed():
             if endpoint.key not in pending.map.by_key:
                 continue
 
@@ -195,13 +183,13 @@ class Dialer:
             return []  # Only endpoints with spare (shadow) writers have single writers replaced.
 
         sole = sole_endpoints(self._endpoints.dialable())
-        already_replacing = {self._refill.dials[new_writer].endpoint.key for new_writer, _victim in self._replacements}
+        already_replacing = {self._refill.dials[new_writer].endpoint.key for new_writer in self._replacements.victims()}
         requests = []
-        for endpoint in self._endpoints.listed():
+        for endpoint in self._endpoints.dialable_and_listed():
             key = endpoint.key
             if key in already_replacing:
                 continue
-            not_being_replaced = self._replacements.unreserved(self._inventory.active(key))
+            not_being_replaced = self._replacements.not_being_replaced(self._inventory.active(key))
             victim = self._rotation.choose_victim(policy, key, not_being_replaced, sole=key in sole, now=now)
             if victim is not None:
                 requests.append(DialRequest(endpoint, self._generations.active, replaces=victim.writer))
@@ -214,25 +202,37 @@ class Dialer:
 
         Endpoints that have failed come last, because a dial to a hung worker holds its place until it times out.
         """
-        writers = Counter(record.key for record in self._inventory if record.in_generation)
+        writers = Counter(record.key for record in self._inventory if record.warm_or_active)
         writers.update(dial.endpoint.key for dial in self._refill.dials.values())
 
-        # Number each request by the writer that it would add: 2 if its endpoint has or is dialing one writer already.
-        prioritized = []
+        ranked = []
         for request in requests:
             key = request.endpoint.key
             writers[key] += 1
-            priority = (self._refill.failures(key), writers[key])
-            prioritized.append((priority, request))
-        return [request for _priority, request in sorted(prioritized, key=itemgetter(0))]
+            ranked.append(_RankedRequest(request, failures=self._refill.failures(key), writer_number=writers[key]))
+        ranked.sort(key=attrgetter("failures", "writer_number"))
+        return [item.request for item in ranked]
+
+    def _queue_remaining(self, requests: list[DialRequest], allowed: list[DialRequest]) -> None:
+        """Queue the urgent `requests` that are not among the `allowed` ones."""
+        # An endpoint that lacks three writers has three equal requests. If two are allowed, the third is queued.
+        unmatched_allowed = Counter(allowed)
+        for request in requests:
+            if unmatched_allowed[request]:
+                unmatched_allowed[request] -= 1
+                continue
+            # Replacements and endpoints whose last dial failed can wait for the next reconciliation.
+            is_urgent = request.replaces is None and not self._refill.failures(request.endpoint.key)
+            if is_urgent:
+                self._queued.setdefault(request.endpoint.cells, deque()).append(request)
 
     def _begin(self, requests: Iterable[DialRequest], now: float) -> list[Dial]:
-        """Record each request as a dial in flight, and reserve its victim so that no other dial replaces it."""
+        """Record each request as a dial in flight, and mark its victim so that no other dial replaces it."""
         dials = []
         for request in requests:
             dial = self._refill.begin(request)
             if dial.replaces is not None:
-                self._replacements.reserve(dial.replaces, dial.writer)
+                self._replacements.prepare(dial.replaces, dial.writer)
                 self._rotation.record_started(dial.endpoint.key, now)
             dials.append(dial)
         return dials

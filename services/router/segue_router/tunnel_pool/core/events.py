@@ -5,8 +5,9 @@ that carries one request causes this exchange:
 
     Effects.dials -> Connected -> RouteBound -> RouteUnbound -> Effects.closes -> WriterEnded
 
-To publish a writer is to add it to the pool. Two events must be sent while the caller holds `pool.PublicationGuard`, a
-set of locks that keeps routes from being opened while the set of writers changes.
+Opening a route is called a bind, and takes the binding lock of the route registry. The events that change which
+writers accept routes in one step, `Connected` and `CommitGeneration`, must be sent while the caller holds
+`pool.PublicationGuard`. That is a set of locks which includes the binding lock, so no bind sees half of the change.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class EndReason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MapRead:
-    """Service discovery delivered the complete endpoint map."""
+    """The catalog delivered the complete endpoint map."""
 
     endpoints: tuple[Endpoint, ...]
     revision: int
@@ -46,7 +47,7 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """A dial produced a working tunnel. Must be sent under the publication guard, since it publishes the writer."""
+    """A dial produced a working tunnel. Must be sent under the `PublicationGuard`, since it adds a writer."""
 
     writer: WriterId
 
@@ -76,7 +77,7 @@ class ProbeEnded:
 
 @dataclass(frozen=True, slots=True)
 class WriterEnded:
-    """A published writer's tunnel ended, together with all of its routes."""
+    """A connected writer's tunnel ended, together with all of its routes."""
 
     writer: WriterId
     reason: EndReason
@@ -84,7 +85,7 @@ class WriterEnded:
 
 @dataclass(frozen=True, slots=True)
 class RouteBound:
-    """A route was opened on the writer. Must be sent under the registry's binding lock."""
+    """A route was opened on the writer. Must be sent under the binding lock."""
 
     writer: WriterId
 
@@ -97,8 +98,8 @@ class RouteUnbound:
 
 
 @dataclass(frozen=True, slots=True)
-class BindHeld:
-    """A request waits for a route because its worker has no writer. This counts as traffic for the adaptive floor."""
+class BindWaiting:
+    """A bind waits because its worker has no writer. This counts as traffic for the adaptive floor."""
 
     target: WorkerTarget
 
@@ -113,7 +114,7 @@ class HealthChanged:
 
 @dataclass(frozen=True, slots=True)
 class Identified:
-    """The worker process behind a writer reported its epoch."""
+    """The worker process behind a writer reported its epoch, which reveals a writer to an outdated process."""
 
     writer: WriterId
     epoch: int
@@ -121,7 +122,7 @@ class Identified:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReceived:
-    """A worker that is not draining sent a heartbeat."""
+    """A worker that is not draining sent a heartbeat. If it has left the map, this extends its grace period."""
 
     worker: str
 
@@ -142,7 +143,7 @@ class SwapGeneration:
 
 @dataclass(frozen=True, slots=True)
 class CommitGeneration:
-    """The publication guard is held, so the generation can be committed if it still qualifies."""
+    """The answer to `Effects.commit`, sent under the `PublicationGuard`. Ignored if the generation is not ready now."""
 
     key: GenerationKey
 
@@ -171,7 +172,7 @@ PoolEvent = (
     | WriterEnded
     | RouteBound
     | RouteUnbound
-    | BindHeld
+    | BindWaiting
     | HealthChanged
     | Identified
     | HeartbeatReceived
@@ -218,16 +219,16 @@ class Effects:
     """The actions that `TunnelPool` must take after one event.
 
     Attributes:
-        refused: Writers that connected too late to be published. Their tunnels must be closed.
+        refused: Writers that were no longer wanted when they connected. Their tunnels must be closed.
         closes: Writers to close.
         cancels: Dials to cancel. Each is answered with `DialAbandoned`.
         dials: Dials to start. Each is answered with `Connected`, `DialFailed` or `DialAbandoned`.
         probes: Endpoints to probe. Each is answered with `ProbeEnded`.
-        commit: A generation for which to acquire the publication guard and send `CommitGeneration`.
+        commit: A generation for which to acquire the `PublicationGuard` and send `CommitGeneration`.
         notices: Messages for the operator.
         readiness: The new readiness, if it changed.
         retry_binds: Whether the requests that wait for a writer should try again.
-        released: Whether shutdown is complete.
+        shutdown_complete: Whether shutdown has left no writer, dial or probe.
         wake_at: The latest time for the next `Tick`, in monotonic seconds. None keeps the current timer.
     """
 
@@ -240,5 +241,5 @@ class Effects:
     notices: list[Notice] = field(default_factory=list)
     readiness: Readiness | None = None
     retry_binds: bool = False
-    released: bool = False
+    shutdown_complete: bool = False
     wake_at: float | None = None

@@ -8,14 +8,14 @@ for the same map join it.
 A writer is called fresh if it counts towards the pending generation. If only the map changed, the existing writers to
 unchanged endpoints are fresh too, so adding or removing a worker does not disturb the others.
 
-For example, a swap of five endpoints can be committed when four have a new writer, because `min_fresh_ratio` is 0.8.
-The fifth endpoint's old writers then remain as a fallback.
+Fresh writers must cover `min_fresh_ratio` (0.8 by default) of the endpoints, and of the groups. A group (`CellFamily`)
+is the IPv4 or the IPv6 part of a cell. For example, four of five connected IPv4 endpoints have a fresh writer:
 
-Coverage is counted per endpoint, per cell, and per group (`CellFamily`), which is the IPv4 or the IPv6 part of a cell.
+- If all five are in one cell, 4/5 of the endpoints and 1/1 of the groups are covered. The generation is committed. The
+  fifth endpoint's old writers drain, but remain as a fallback that still accepts routes.
+- If the fifth is alone in a second cell, only 1/2 of the groups are covered. The generation stays pending.
+
 Times are the caller's monotonic seconds.
-
-A `record` is one writer. It is `in_generation` while it is Warm or Active and not being closed, and `active` while it
-is also Active. The serving writers are those that accept routes now: the Active ones and the fallbacks.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from segue_router.tunnel_pool.core.endpoints import DesiredMap
-from segue_router.tunnel_pool.core.inventory import Coverage, WriterRecord, count_coverage, groups_of
+from segue_router.tunnel_pool.core.coverage import Coverage, count_coverage, groups_of
+from segue_router.tunnel_pool.core.debouncer import DesiredMap
+from segue_router.tunnel_pool.core.inventory import WriterRecord
 from segue_router.tunnel_pool.core.model import Cell, CellFamily, Endpoint, EndpointKey, PoolBugError
 from segue_router.tunnel_pool.core.policy import PoolPolicy, StaleMode
 
@@ -42,7 +43,7 @@ class Trigger(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class GenerationKey:
-    """Identifies a pending generation and its map. A commit revalidates the key after it acquires its locks."""
+    """Identifies a pending generation and its map. It reveals a commit that was outdated by the time it ran."""
 
     generation: int
     map_hash: str
@@ -62,8 +63,8 @@ class PendingGeneration:
         map: The endpoints that it must cover.
         replace_all: Whether every tunnel is redialed instead of carried over.
         triggers: The reasons for which it was requested.
-        created_at: When this attempt started.
-        requested_at: When the first attempt started, including expired and superseded ones.
+        created_at: When it got its number. It expires `PENDING_TTL_S` later.
+        requested_at: When it was first requested. This carries over if it replaces an expired or outdated generation.
     """
 
     key: GenerationKey
@@ -73,7 +74,7 @@ class PendingGeneration:
     created_at: float
     requested_at: float
 
-    def lists(self, record: WriterRecord) -> bool:
+    def map_includes(self, record: WriterRecord) -> bool:
         """Return whether the writer's endpoint is in this generation's map and its worker has not restarted."""
         endpoint = self.map.by_key.get(record.key)
         if endpoint is None:
@@ -115,7 +116,7 @@ class Generations:
 
     def __init__(self) -> None:
         self.active = 0
-        self.committed: DesiredMap | None = None  # The active generation's map.
+        self.active_map: DesiredMap | None = None  # The map for which the active generation was built.
         self.pending: PendingGeneration | None = None
         # The groups that the last commit left to fallback writers and that still have no Active writer.
         self.missing_at_commit: frozenset[CellFamily] = frozenset()
@@ -123,7 +124,7 @@ class Generations:
         self._last_number = 0
 
     @property
-    def current(self) -> frozenset[int]:
+    def current_numbers(self) -> frozenset[int]:
         """The numbers of the active generation and, if there is one, the pending generation."""
         if self.pending is None:
             return frozenset({self.active})
@@ -135,7 +136,7 @@ class Generations:
             raise PoolBugError("the pool has a generation already")
         self.active = 1
         self._last_number = 1
-        self.committed = accepted
+        self.active_map = accepted
 
     def request(self, trigger: Trigger, accepted: DesiredMap, now: float) -> PendingGeneration | None:
         """Request a generation for `accepted`, the latest stable endpoint map.
@@ -165,7 +166,7 @@ class Generations:
         return previous
 
     def expire(self, now: float) -> PendingGeneration:
-        """Expire and return the pending generation, and start another attempt under a new number.
+        """Expire and return the pending generation, and request it again under a new number.
 
         A purely periodic generation is not retried, because the next interval requests it again.
         """
@@ -202,7 +203,7 @@ class Generations:
         if pending is None:
             raise PoolBugError("there is no pending generation to commit")
         self.active = pending.key.generation
-        self.committed = pending.map
+        self.active_map = pending.map
         self.pending = None
         self.missing_at_commit = missing
 
@@ -219,7 +220,7 @@ class Generations:
 
 def is_fresh(record: WriterRecord, pending: PendingGeneration) -> bool:
     """Return whether the writer counts towards the pending generation's coverage."""
-    if not record.in_generation or not pending.lists(record):
+    if not record.warm_or_active or not pending.map_includes(record):
         return False
     is_carried_over = record.active and not pending.replace_all
     return is_carried_over or record.generation == pending.key.generation
@@ -228,7 +229,7 @@ def is_fresh(record: WriterRecord, pending: PendingGeneration) -> bool:
 def assess(
     pending: PendingGeneration,
     records: Collection[WriterRecord],
-    used: Collection[EndpointKey],
+    listed: Collection[EndpointKey],
     dialable: Collection[Endpoint],
     policy: PoolPolicy,
 ) -> Assessment:
@@ -237,13 +238,13 @@ def assess(
     Args:
         pending: The generation to assess.
         records: All writers.
-        used: The endpoints that are in the map and that no operator has drained.
-        dialable: The `used` endpoints, and the ones that have left the map but are still in their grace period.
+        listed: The endpoints that are in the map and that no operator has drained.
+        dialable: The `listed` endpoints, and the ones that have left the map but are still in their grace period.
         policy: Supplies `min_fresh_ratio`, `stale_mode`, and `survivability_min`, the writers that a cell must keep.
     """
-    serving = count_coverage(records)
+    serving = count_coverage(records)  # The writers that accept routes now: the Active ones and the fallbacks.
     fresh = count_coverage(records, lambda record: is_fresh(record, pending))
-    endpoints = [endpoint for endpoint in pending.map.endpoints if endpoint.key in used]
+    endpoints = [endpoint for endpoint in pending.map.endpoints if endpoint.key in listed]
     groups = groups_of(endpoints)
 
     # An endpoint that has left the map keeps its Active writers through a commit.
@@ -252,14 +253,20 @@ def assess(
         records, lambda record: is_fresh(record, pending) or (record.active and record.key in in_grace)
     )
 
-    def is_short(cell: Cell, coverage: Coverage) -> bool:
+    def writers_needed(cell: Cell) -> int:
         # A commit must not take a cell below its minimum, or reduce a cell that is already below it.
-        return coverage.cells[cell] < min(policy.survivability_min, serving.cells[cell])
+        return min(policy.survivability_min, serving.cells[cell])
 
-    # Fresh writers must cover the new map. A cell that has left the map must also stay covered for its grace period.
-    missing_in_map = {group for group in groups if not fresh.groups[group] or is_short(group.cell, fresh)}
-    missing_in_grace = {group for group in groups_of(dialable) if is_short(group.cell, after_commit)}
-    missing_groups = frozenset(missing_in_map | missing_in_grace)
+    # Fresh writers must cover the groups of the new map.
+    missing: set[CellFamily] = set()
+    for group in groups:
+        if not fresh.groups[group] or fresh.cells[group.cell] < writers_needed(group.cell):
+            missing.add(group)
+    # A cell that has left the map must also keep enough writers, until its endpoints' grace period ends.
+    for group in groups_of(dialable):
+        if after_commit.cells[group.cell] < writers_needed(group.cell):
+            missing.add(group)
+    missing_groups = frozenset(missing)
 
     connected = [endpoint.key for endpoint in endpoints if serving.endpoints[endpoint.key]]
     missing_endpoints = frozenset(key for key in connected if not fresh.endpoints[key])
@@ -280,8 +287,8 @@ def assess(
 
 def is_replaced(assessment: Assessment, record: WriterRecord) -> bool:
     """Return whether fresh writers cover this old writer's endpoint and all of its groups."""
-    lost = assessment.missing_groups & set(record.endpoint.groups)
-    return not lost and record.key not in assessment.missing_endpoints
+    groups_are_covered = assessment.missing_groups.isdisjoint(record.endpoint.groups)
+    return groups_are_covered and record.key not in assessment.missing_endpoints
 
 
 def uncovered(groups: Iterable[CellFamily], coverage: Coverage) -> frozenset[CellFamily]:

@@ -1,7 +1,7 @@
-"""The pool's writers (tunnels to worker endpoints): their lifecycle, the coverage they provide, and draining.
+"""The pool's writers (tunnels to worker endpoints) and their lifecycle.
 
 `PoolCore` adds a writer to the `Inventory` when its dial connects, and removes it when its tunnel has ended. In
-between, its *contour* (lifecycle state) only moves forward. `TRANSITIONS` lists every allowed change.
+between, its contour (lifecycle state) only moves forward. `TRANSITIONS` lists every allowed change.
 
     Warm      Connected, but waiting for its generation to be committed. It has no routes (requests).
     Active    Accepts new routes.
@@ -10,24 +10,21 @@ between, its *contour* (lifecycle state) only moves forward. `TRANSITIONS` lists
 A fallback is an old writer whose endpoint a new generation of writers failed to reach. It gets routes only if no Active
 writer can take them.
 
-This module also decides when a draining writer is closed (`sweep_draining`) and when a fallback stops accepting routes
-(`fallback_can_end`).
+Closing a tunnel takes time. `Inventory.close` therefore only sets `closing`, and the writer keeps its contour until
+`Inventory.remove` is called. A writer is live until `closing` is set.
 
-Coverage is the number of writers that accept routes. It is counted per endpoint, per cell, and per group, which is
-the IPv4 or the IPv6 part of a cell. Times are the caller's monotonic seconds.
+Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator
+from dataclasses import dataclass
 from enum import Enum
-from operator import attrgetter
 from typing import TypeVar
 
-from segue_router.tunnel_pool.core.model import Cell, CellFamily, Endpoint, EndpointKey, PoolBugError, WriterId
-from segue_router.tunnel_pool.core.policy import PoolPolicy
+from segue_router.tunnel_pool.core.model import Endpoint, EndpointKey, PoolBugError, WriterId
 
 
 class Contour(Enum):
@@ -47,12 +44,12 @@ class Transition(Enum):
     COVERED = "covered"  # A newer generation replaces it.
     LEFT_STALE = "left-stale"  # A newer generation has no replacement for it, so it becomes a fallback.
     ENDPOINT_GONE = "endpoint-gone"  # Its endpoint was removed.
-    REPLACED = "replaced"  # A new writer or a new worker process replaces it.
-    SHRUNK = "shrunk"  # Its endpoint has more writers than the target.
+    REPLACED = "replaced"  # It alone is replaced by a new writer, or its worker has restarted.
+    SHRUNK = "shrunk"  # Its endpoint has more writers than its floor.
     OPERATOR = "operator"  # An operator drained its endpoint.
     SHUTDOWN = "shutdown"  # The pool is shutting down.
     EMPTIED = "emptied"  # Its last route ended.
-    DEADLINE = "deadline"  # It reached the force-close deadline.
+    DEADLINE = "deadline"  # It has drained for the policy's `force_close_after_s`.
     THRESHOLD = "threshold"  # Its endpoint has too many draining writers.
     EVICTED = "evicted"  # It is closed without waiting for its routes.
     ABANDONED = "abandoned"  # It became unnecessary before it was activated.
@@ -102,17 +99,17 @@ class WriterRecord:
     epoch: int  # The epoch of the worker process; 0 if unknown.
     epoch_confirmed: bool = False  # Whether the epoch comes from the process itself instead of the map.
     contour: Contour = Contour.WARM
-    since: float = 0.0  # When the writer entered its contour.
+    contour_since: float = 0.0  # When the writer entered its contour.
     last_transition: Transition | None = None
-    bound: int = 0  # The number of open routes.
-    replaced_by_timer: bool = False  # It drains only because of a periodic replacement, so it has no deadline.
+    open_routes: int = 0
+    exempt_from_deadline: bool = False  # Only a timer replaced it, so it may drain beyond `force_close_after_s`.
     idle_since: float | None = 0.0  # None while a route is open.
     degraded: frozenset[str] = frozenset()  # The reasons for poor health; empty if healthy.
-    closing: Transition | None = None  # Set from the decision to close the tunnel until it has ended.
+    closing: Transition | None = None  # Why the pool is closing the tunnel; None while the writer is live.
     fallback: bool = False  # Whether this draining writer accepts routes that no Active writer can take.
-    stale_until: float | None = None  # When the fallback role expires; None if it lasts until it is replaced.
+    fallback_until: float | None = None  # When the fallback role expires; None if it lasts until it is replaced.
     warned: bool = False  # Whether the operator was warned that it has drained for longer than `drain_ttl_s`.
-    superseded: bool = False  # Whether a newer process has replaced the one that this writer leads to.
+    superseded: bool = False  # Its worker has restarted, so the end of its tunnel is not reported as orderly.
 
     @property
     def key(self) -> EndpointKey:
@@ -125,7 +122,7 @@ class WriterRecord:
         return self.closing is None
 
     @property
-    def in_generation(self) -> bool:
+    def warm_or_active(self) -> bool:
         """Whether the writer is live and Warm or Active, and so belongs to the active or pending generation."""
         return self.closing is None and self.contour is not Contour.DRAINING
 
@@ -148,7 +145,8 @@ class Inventory:
         self._endpoints: dict[EndpointKey, dict[WriterId, WriterRecord]] = {}
         self._workers: dict[str, dict[WriterId, WriterRecord]] = {}
         self.removals: Counter[Transition] = Counter()  # How many writers have ended, by reason.
-        self.version = 0  # Grows with every change that affects the choice of a writer, so that `selection` can cache.
+        # Grows with every change that affects the choice of a writer, which invalidates `WriterSelector`'s cache.
+        self.version = 0
 
     def __len__(self) -> int:
         return len(self._writers)
@@ -175,16 +173,16 @@ class Inventory:
         """Return the writers to any address of a worker."""
         return tuple(self._workers.get(worker, {}).values())
 
-    def bound(self) -> int:
+    def open_routes(self) -> int:
         """Return the number of open routes on all writers."""
-        return sum(record.bound for record in self._writers.values())
+        return sum(record.open_routes for record in self._writers.values())
 
     def add(self, record: WriterRecord, now: float) -> None:
         """Add a newly connected writer as Warm."""
         if record.writer in self._writers:
             raise PoolBugError(f"writer {record.writer} is in the inventory already")
         record.contour = Contour.WARM
-        record.since = now
+        record.contour_since = now
         record.idle_since = now
         self._writers[record.writer] = record
         self._index(record)
@@ -196,7 +194,7 @@ class Inventory:
         if contour is Contour.GONE or not record.live:
             raise PoolBugError(f"writer {record.writer} cannot take {transition.value}; use close() and remove()")
         record.contour = contour
-        record.since = now
+        record.contour_since = now
         record.last_transition = transition
         self.version += 1
 
@@ -220,12 +218,12 @@ class Inventory:
         self.version += 1
         return record
 
-    def count_bound(self, record: WriterRecord, change: int, now: float) -> None:
+    def change_open_routes(self, record: WriterRecord, change: int, now: float) -> None:
         """Adjust the writer's route count: +1 when a route is bound, -1 when one ends."""
-        record.bound += change
-        if record.bound < 0:
+        record.open_routes += change
+        if record.open_routes < 0:
             raise PoolBugError(f"writer {record.writer} has a negative route count")
-        if record.bound:
+        if record.open_routes:
             record.idle_since = None
         elif record.idle_since is None:
             record.idle_since = now
@@ -248,7 +246,7 @@ class Inventory:
         if record.contour is not Contour.DRAINING or not record.live:
             raise PoolBugError(f"writer {record.writer} is not draining and cannot be a fallback")
         record.fallback = fallback
-        record.stale_until = until
+        record.fallback_until = until
         self.version += 1
 
     def update_endpoint(self, endpoint: Endpoint) -> None:
@@ -258,8 +256,8 @@ class Inventory:
 
     def check(self) -> None:
         """Raise PoolBugError if the indexes and the records disagree."""
-        listed = {writer: record for writers in self._endpoints.values() for writer, record in writers.items()}
-        if listed != self._writers:
+        indexed = {writer: record for writers in self._endpoints.values() for writer, record in writers.items()}
+        if indexed != self._writers:
             raise PoolBugError("the index by endpoint disagrees with the inventory")
         for record in self._writers.values():
             if self._endpoints[record.key].get(record.writer) is not record:
@@ -268,8 +266,8 @@ class Inventory:
                 raise PoolBugError(f"writer {record.writer} is not listed under its worker")
             if record.fallback and record.contour is not Contour.DRAINING:
                 raise PoolBugError(f"writer {record.writer} is a fallback, but {record.contour.value}")
-            if record.contour is Contour.WARM and record.bound:
-                raise PoolBugError(f"writer {record.writer} is Warm and has {record.bound} routes")
+            if record.contour is Contour.WARM and record.open_routes:
+                raise PoolBugError(f"writer {record.writer} is Warm and has {record.open_routes} routes")
 
     def _index(self, record: WriterRecord) -> None:
         self._endpoints.setdefault(record.key, {})[record.writer] = record
@@ -285,150 +283,3 @@ def _remove_from_index(index: dict[K, dict[WriterId, WriterRecord]], key: K, wri
     del writers[writer]
     if not writers:
         del index[key]
-
-
-# --- Coverage ---
-
-
-@dataclass(slots=True)
-class Coverage:
-    """Writer counts. A writer to an endpoint that serves several models counts in each of their cells."""
-
-    cells: Counter[Cell] = field(default_factory=Counter)
-    groups: Counter[CellFamily] = field(default_factory=Counter)
-    endpoints: Counter[EndpointKey] = field(default_factory=Counter)
-
-    def add(self, record: WriterRecord, change: int = 1) -> None:
-        """Count a writer `change` times."""
-        self.endpoints[record.key] += change
-        for group in record.endpoint.groups:
-            self.groups[group] += change
-            self.cells[group.cell] += change
-
-    def subtract(self, record: WriterRecord) -> None:
-        """Stop counting a writer."""
-        self.add(record, change=-1)
-
-    def can_spare(self, records: Iterable[WriterRecord], required: Collection[Cell], minimum: int) -> bool:
-        """Return whether `records` can be removed without leaving one of their required cells below `minimum`."""
-        return not self.cells_short_without(records, required, minimum)
-
-    def cells_short_without(
-        self, records: Iterable[WriterRecord], required: Collection[Cell], minimum: int
-    ) -> frozenset[Cell]:
-        """Return the required cells of `records` that would have fewer than `minimum` writers without them."""
-        removed = Counter(cell for record in records if record.serving for cell in record.endpoint.cells)
-        return frozenset(
-            cell for cell, count in removed.items() if cell in required and self.cells[cell] - count < minimum
-        )
-
-
-def count_coverage(
-    records: Iterable[WriterRecord], include: Callable[[WriterRecord], bool] = attrgetter("serving")
-) -> Coverage:
-    """Count the writers that satisfy `include`, by default those that accept new routes."""
-    coverage = Coverage()
-    for record in records:
-        if include(record):
-            coverage.add(record)
-    return coverage
-
-
-def cells_of(endpoints: Iterable[Endpoint]) -> frozenset[Cell]:
-    """Return all cells that the endpoints serve."""
-    return frozenset(cell for endpoint in endpoints for cell in endpoint.cells)
-
-
-def groups_of(endpoints: Iterable[Endpoint]) -> frozenset[CellFamily]:
-    """Return all cell-family groups that the endpoints belong to."""
-    return frozenset(group for endpoint in endpoints for group in endpoint.groups)
-
-
-def sole_endpoints(endpoints: Collection[Endpoint]) -> frozenset[EndpointKey]:
-    """Return the endpoints that are the only endpoint of some cell."""
-    by_cell: dict[Cell, list[EndpointKey]] = {}
-    for endpoint in endpoints:
-        for cell in endpoint.cells:
-            by_cell.setdefault(cell, []).append(endpoint.key)
-    return frozenset(keys[0] for keys in by_cell.values() if len(keys) == 1)
-
-
-# --- Draining ---
-
-
-@dataclass(frozen=True, slots=True)
-class DrainSweep:
-    """The draining writers to close, each with the reason, and those to warn about."""
-
-    close: tuple[tuple[WriterRecord, Transition], ...]
-    warn: tuple[WriterRecord, ...]
-
-
-def fallback_can_end(
-    record: WriterRecord,
-    active: Coverage,
-    serving: Coverage,
-    listed: Collection[EndpointKey],
-    required: Collection[CellFamily],
-    policy: PoolPolicy,
-    now: float,
-) -> bool:
-    """Return whether a fallback writer should stop accepting routes.
-
-    It stops once Active writers replace it or `stale_until` has passed, unless a cell would fall below its minimum.
-
-    Args:
-        record: The fallback writer.
-        active: Coverage by Active writers only.
-        serving: Coverage including fallbacks.
-        listed: The endpoints in the accepted map.
-        required: The cell-family groups that must stay covered.
-        policy: Supplies `survivability_min`, each cell's minimum number of writers.
-        now: The current time.
-    """
-    groups_are_covered = all(active.groups[group] for group in record.endpoint.groups if group in required)
-    endpoint_needs_it = record.key in listed and not active.endpoints[record.key]
-    is_replaced = groups_are_covered and not endpoint_needs_it
-    has_expired = record.stale_until is not None and now >= record.stale_until
-    if not is_replaced and not has_expired:
-        return False
-
-    # The checks above are per address family. The cell as a whole must also keep its minimum.
-    return serving.can_spare((record,), {group.cell for group in required}, policy.survivability_min)
-
-
-def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: float) -> DrainSweep:
-    """Select the draining writers to close or warn about. Fallbacks are exempt."""
-    draining = [
-        record for record in records if record.contour is Contour.DRAINING and record.live and not record.fallback
-    ]
-
-    # There are four cases:
-    # 1. The writer has no routes left. It is closed.
-    # 2. Only a timer replaced it. It has no deadline, because an answer can run for an hour.
-    # 3. It has reached the force-close deadline. It is closed, and its routes end.
-    # 4. It has reached `drain_ttl_s`. The operator is warned once.
-    close: dict[WriterRecord, Transition] = {}
-    warn = []
-    for record in draining:
-        draining_s = now - record.since
-        if not record.bound:
-            close[record] = Transition.EMPTIED
-        elif record.replaced_by_timer:
-            continue
-        elif draining_s >= policy.force_close_after_s:
-            close[record] = Transition.DEADLINE
-        elif draining_s >= policy.drain_ttl_s and not record.warned:
-            warn.append(record)
-
-    # An endpoint keeps at most `drain_threshold` draining writers. The oldest go first, and those of case 2 last.
-    remaining_by_endpoint: dict[EndpointKey, list[WriterRecord]] = {}
-    for record in draining:
-        if record not in close:
-            remaining_by_endpoint.setdefault(record.key, []).append(record)
-    for remaining in remaining_by_endpoint.values():
-        excess = max(0, len(remaining) - policy.drain_threshold)
-        remaining.sort(key=lambda record: (record.replaced_by_timer, record.since, record.writer))
-        for record in remaining[:excess]:
-            close[record] = Transition.THRESHOLD
-    return DrainSweep(close=tuple(close.items()), warn=tuple(warn))

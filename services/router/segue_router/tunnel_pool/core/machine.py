@@ -14,28 +14,16 @@ are to be swapped, a pending generation is dialed. Its writers stay Warm until i
 committed. In that one step they become Active, and the writers that they replace begin to drain. An old writer that has
 no replacement drains as a fallback: it still accepts routes if no Active writer can.
 
-An endpoint is in one of three states:
+An endpoint is listed while it is in the catalog's endpoint map. If it leaves the map unexpectedly, it has vanished: it
+keeps its writers for a grace period, in case the catalog is wrong. Both kinds are dialable, unless an operator has
+drained them.
 
-    listed     It is in the catalog's endpoint map.
-    vanished   It has left the map, but keeps its writers for a grace period, in case the catalog is wrong.
-    drained    It is in the map, but an operator has taken it out of use.
+A `record` is the state of one writer. It is `live` until the pool begins to close it, and `serving` while it accepts
+new routes. Coverage counts the serving writers per endpoint, per cell, and per group, which is the IPv4 or the IPv6
+part of a cell. Each cell must keep the policy's `survivability_min` of them.
 
-`endpoints.dialable()` returns the listed and the vanished endpoints, and `endpoints.listed()` only the listed ones.
-Neither returns a drained endpoint.
-
-A `record` is the state of one writer. These of its attributes decide what happens to it:
-
-    live               The pool has not begun to close it. Afterwards `closing` has the reason.
-    active             It is live and Active.
-    in_generation      It is live, and Warm or Active.
-    serving            It accepts new routes, because it is Active or a `fallback`.
-    bound              The number of its open routes.
-    replaced_by_timer  It drains only because of a periodic replacement. It is exempt from the force-close deadline,
-                       at which other draining writers are closed even if they have routes.
-
-`generations.active` is the active generation's number, or 0 before the first map, and `generations.committed` is the
-map for which it was built. Coverage is counted per endpoint, per cell, and per group, which is the IPv4 or the IPv6
-part of a cell. The policy's `survivability_min` is the number of serving writers that each cell must keep.
+A draining writer is closed after its last route, or at a deadline (`force_close_after_s`) even if it has routes. A
+writer that only a timer has replaced is exempt from the deadline, because that is no reason to break a long answer.
 
 The machine is level-triggered, like a Kubernetes controller. An event updates only the state that it is about. Then
 `_reconcile` compares the whole state with the policy, in the same order of steps for every event. A reconciliation
@@ -46,11 +34,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from segue_router.tunnel_pool.core.coverage import Coverage, cells_of, count_coverage, groups_of, sole_endpoints
+from segue_router.tunnel_pool.core.debouncer import DesiredMap, MapDebouncer
 from segue_router.tunnel_pool.core.dialing import Dialer
-from segue_router.tunnel_pool.core.endpoints import DesiredMap, EndpointSet, MapChanges, MapDebouncer
+from segue_router.tunnel_pool.core.draining import fallback_can_end, sweep_draining
+from segue_router.tunnel_pool.core.endpoints import EndpointSet, MapChanges
 from segue_router.tunnel_pool.core.events import (
     BeginShutdown,
-    BindHeld,
+    BindWaiting,
     CloseWriter,
     CommitGeneration,
     Connected,
@@ -87,19 +78,7 @@ from segue_router.tunnel_pool.core.generation import (
     is_replaced,
     uncovered,
 )
-from segue_router.tunnel_pool.core.inventory import (
-    Contour,
-    Coverage,
-    Inventory,
-    Transition,
-    WriterRecord,
-    cells_of,
-    count_coverage,
-    fallback_can_end,
-    groups_of,
-    sole_endpoints,
-    sweep_draining,
-)
+from segue_router.tunnel_pool.core.inventory import Contour, Inventory, Transition, WriterRecord
 from segue_router.tunnel_pool.core.model import (
     Cell,
     CellFamily,
@@ -111,8 +90,9 @@ from segue_router.tunnel_pool.core.model import (
     WriterId,
 )
 from segue_router.tunnel_pool.core.policy import PoolPolicy, StaleMode
+from segue_router.tunnel_pool.core.probes import Probes
 from segue_router.tunnel_pool.core.readiness import Readiness, ReadinessGate, Shutdown, ShutdownStage
-from segue_router.tunnel_pool.core.refill import UNREACHABLE_FAILURES, Dial, Probes, Refill
+from segue_router.tunnel_pool.core.refill import UNREACHABLE_FAILURES, Dial, Refill
 from segue_router.tunnel_pool.core.replacement import ReplacementPhase, Replacements
 from segue_router.tunnel_pool.core.selection import LoadOf, WriterSelector
 
@@ -122,11 +102,11 @@ REINIT_JITTER = 0.1
 """The maximum random deviation from `reinit_interval_s`, as a fraction. It keeps routers from swapping together."""
 STALE_TTL_S = 90.0
 """The time for which old writers fill a new generation's gaps when `stale_mode` is "ttl"."""
-ENDPOINTS_PER_DEFERRED_EVENT = 4
-"""For each this many endpoints, one event about a single writer may wait for a later reconciliation."""
-DEFERRAL_PER_ENDPOINT_S = 0.001
-"""An event about a single writer waits at most this long, times the number of endpoints, for a reconciliation."""
 
+# In a large pool, events about a single writer share a reconciliation. With 100 endpoints, up to 100 / 4 = 25 of them
+# wait for the next one, for at most 100 * 0.001 = 0.1 s. With fewer than 4 endpoints, none waits.
+ENDPOINTS_PER_DEFERRED_EVENT = 4
+DEFERRAL_PER_ENDPOINT_S = 0.001
 _WRITER_EVENTS = (Connected, DialFailed, DialAbandoned, WriterEnded, HealthChanged, Identified, RouteUnbound)
 
 
@@ -147,11 +127,11 @@ class PoolCore:
         endpoints: The listed, vanished and drained endpoints.
         inventory: The connected writers.
         floors: The recent traffic of each cell, from which the floors are computed.
-        targets: Each endpoint's floor, as of the last reconciliation.
+        floor_targets: Each endpoint's floor, as of the last reconciliation.
         refill: The dials in flight, and each endpoint's backoff and quarantine.
         probes: Test connections to quarantined endpoints.
         replacements: The single writers that are being replaced.
-        generations: The active and the pending generation.
+        generations: The active generation's number (0 before the first map) and map, and the pending generation.
         selector: Ranks the writers for a new route.
         shutdown: The progress of a shutdown.
     """
@@ -164,7 +144,7 @@ class PoolCore:
         self.endpoints = EndpointSet()
         self.inventory = Inventory()
         self.floors = Floors(cpus)
-        self.targets: dict[EndpointKey, FloorTarget] = {}
+        self.floor_targets: dict[EndpointKey, FloorTarget] = {}
         self.refill = Refill()
         self.probes = Probes()
         self.replacements = Replacements()
@@ -172,7 +152,7 @@ class PoolCore:
         self.selector = WriterSelector()
         self.shutdown = Shutdown()
         self._dialer = Dialer(self.endpoints, self.inventory, self.generations, self.refill, self.replacements)
-        self._gate = ReadinessGate()
+        self._readiness_gate = ReadinessGate()
         self._rng = rng
         self._tick_s = tick_s
         self._wake_at = now  # When the caller will send the next `Tick`.
@@ -186,7 +166,7 @@ class PoolCore:
     @property
     def readiness(self) -> Readiness:
         """Whether the pool should receive traffic."""
-        return self._gate.current
+        return self._readiness_gate.current
 
     @property
     def running(self) -> bool:
@@ -210,8 +190,12 @@ class PoolCore:
         return any(self.endpoints.get(record.key) is not None for record in self.inventory.of_worker(worker))
 
     def expected_workers(self) -> frozenset[str]:
-        """Return the listed workers that have an endpoint which is neither drained nor failing."""
-        return frozenset(endpoint.worker for endpoint in self.endpoints.listed() if not self._has_failed(endpoint.key))
+        """Return the listed workers that have an endpoint which is not drained, quarantined or failing its dials."""
+        return frozenset(
+            endpoint.worker
+            for endpoint in self.endpoints.dialable_and_listed()
+            if not self._is_failed_or_quarantined(endpoint.key)
+        )
 
     def coverage(self) -> Coverage:
         """Count the writers that currently accept routes."""
@@ -226,10 +210,11 @@ class PoolCore:
         pending = self.generations.pending
         if pending is None:
             return None
-        used = {endpoint.key for endpoint in self.endpoints.listed()}
-        return assess(pending, tuple(self.inventory), used, self.endpoints.dialable(), self.policy)
+        listed = {endpoint.key for endpoint in self.endpoints.dialable_and_listed()}
+        return assess(pending, tuple(self.inventory), listed, self.endpoints.dialable(), self.policy)
 
-    def _has_failed(self, key: EndpointKey) -> bool:
+    def _is_failed_or_quarantined(self, key: EndpointKey) -> bool:
+        """Return whether the endpoint's last dial failed, or it is in quarantine."""
         return self.refill.failures(key) > 0 or self.refill.quarantined(key, self._now)
 
     # --- Event handling ---
@@ -280,7 +265,7 @@ class PoolCore:
 
         # Dial the missing writers, and ask to commit the pending generation once it has enough of them.
         self._cancel_dials(self._dialer.obsolete())
-        started = self._dialer.start_needed(self.targets, self.policy, self._now)
+        started = self._dialer.start_needed(self.floor_targets, self.policy, self._now)
         self._effects.dials += started.dials
         self._start_probes()
         self._propose_commit()
@@ -291,7 +276,9 @@ class PoolCore:
     def _finish_reconciliation(self, deadlines: Iterable[float | None]) -> None:
         """Report a change of readiness, and ask for a `Tick` at the next of the `deadlines`, or after `tick_s`."""
         has_map = self.debouncer.accepted is not None
-        readiness_changed = self._gate.update(self.policy, self.served_cells(), self.coverage(), has_map, self._now)
+        readiness_changed = self._readiness_gate.update(
+            self.policy, self.served_cells(), self.coverage(), has_map, self._now
+        )
         if readiness_changed:
             self._effects.readiness = self.readiness
 
@@ -302,12 +289,12 @@ class PoolCore:
 
     def _may_defer(self, event: PoolEvent) -> bool:
         """Return whether the event can wait for a later reconciliation. In a small pool, none does."""
-        max_deferred = len(self.targets) // ENDPOINTS_PER_DEFERRED_EVENT
+        max_deferred = len(self.floor_targets) // ENDPOINTS_PER_DEFERRED_EVENT
         return isinstance(event, _WRITER_EVENTS) and self._deferred_events < max_deferred
 
     def _defer_reconciliation(self, event: PoolEvent) -> None:
         self._deferred_events += 1
-        max_delay_s = len(self.targets) * DEFERRAL_PER_ENDPOINT_S
+        max_delay_s = len(self.floor_targets) * DEFERRAL_PER_ENDPOINT_S
         self._wake_at = min(self._wake_at, self._now + max_delay_s)
         self._effects.wake_at = self._wake_at
 
@@ -326,13 +313,12 @@ class PoolCore:
                 for writer in self.inventory.of_worker(event.worker):
                     self.endpoints.extend_grace(writer.key, self._now)
                 return False
-            case BindHeld():
-                self._on_bind_held(event.target)
+            case BindWaiting():
+                self._on_bind_waiting(event.target)
             case Tick():
                 pass
             case MapRead():
-                current = self.endpoints.without_old_processes(event.endpoints)
-                self.debouncer.read(DesiredMap.of(current, event.revision), self._now)
+                self._on_map_read(event)
             case Connected():
                 self._on_connected(event.writer)
             case DialFailed():
@@ -340,7 +326,7 @@ class PoolCore:
             case DialAbandoned():
                 self._end_dial(event.writer)
             case ProbeEnded():
-                self.probes.ended(event.endpoint)
+                self.probes.record_ended(event.endpoint)
                 if event.succeeded:
                     self.refill.reset(event.endpoint)
             case WriterEnded():
@@ -379,7 +365,7 @@ class PoolCore:
         record = self.inventory.get(event.writer)
         if record is None:
             return False
-        self.inventory.count_bound(record, change=1, now=self._now)
+        self.inventory.change_open_routes(record, change=1, now=self._now)
         return self.floors.record_demand(record.endpoint.cells, self._now)
 
     def _on_route_unbound(self, event: RouteUnbound) -> bool:
@@ -387,18 +373,18 @@ class PoolCore:
         record = self.inventory.get(event.writer)
         if record is None:
             return False
-        self.inventory.count_bound(record, change=-1, now=self._now)
-        return not record.bound and record.contour is Contour.DRAINING
+        self.inventory.change_open_routes(record, change=-1, now=self._now)
+        return not record.open_routes and record.contour is Contour.DRAINING
 
-    def _on_bind_held(self, target: WorkerTarget) -> None:
+    def _on_bind_waiting(self, target: WorkerTarget) -> None:
         """Count a request that waits for a writer as traffic, so that its worker's cells get their full floors."""
         cells = cells_of(endpoint for endpoint in self.endpoints.dialable() if endpoint.worker == target.worker)
         self.floors.record_demand(cells, self._now)
 
     # --- Writer transitions ---
     #
-    # `_activate`, `_drain` and `_close` make one transition each. The other three take a writer in any state out of
-    # use, with increasing force: `_retire`, `_withdraw` and `_evict`.
+    # `_activate`, `_drain` and `_close` make one transition each, so the caller must know the writer's contour. For a
+    # writer in any state, call `_take_out_of_use` if its routes may finish, and `_evict` if they must end now.
 
     def _activate(self, record: WriterRecord, reason: Transition) -> None:
         self.inventory.transition(record, reason, self._now)
@@ -411,31 +397,27 @@ class PoolCore:
         self.inventory.close(record, reason)
         self._effects.closes.append(CloseWriter(record.writer, reason))
 
-    def _retire(self, record: WriterRecord, reason: Transition) -> None:
-        """Drain an Active writer, or close a Warm one, which has no routes to finish."""
-        self._restore_deadline(record)
+    def _take_out_of_use(self, record: WriterRecord, reason: Transition) -> None:
+        """Give a writer no new routes, not even as a fallback. Its open routes may continue until the deadline."""
+        self._end_deadline_exemption(record)
         if record.active:
             self._drain(record, reason)
         elif record.live and record.contour is Contour.WARM:
-            self._close(record, Transition.ABANDONED)
-
-    def _restore_deadline(self, record: WriterRecord) -> None:
-        """Start the force-close deadline of a writer that was exempt from it, because only a timer had replaced it."""
-        if record.replaced_by_timer:
-            record.since = self._now
-        record.replaced_by_timer = False
-
-    def _withdraw(self, record: WriterRecord, reason: Transition) -> None:
-        """Retire a writer and stop using it even as a fallback."""
-        self._retire(record, reason)
-        if record.fallback:
+            self._close(record, Transition.ABANDONED)  # It has no routes to finish.
+        elif record.fallback:
             self.inventory.set_fallback(record, fallback=False)
 
     def _evict(self, record: WriterRecord, reason: Transition) -> None:
         """Close a writer without waiting for its routes."""
-        self._retire(record, reason)
+        self._take_out_of_use(record, reason)  # An Active writer must become Draining before it can be closed.
         if record.live:
             self._close(record, Transition.EVICTED)
+
+    def _end_deadline_exemption(self, record: WriterRecord) -> None:
+        """Give a draining writer that was exempt from the deadline one that counts from now."""
+        if record.exempt_from_deadline:
+            record.contour_since = self._now
+        record.exempt_from_deadline = False
 
     # --- Dial results and lost tunnels ---
 
@@ -443,12 +425,12 @@ class PoolCore:
         """Add a new writer to the inventory, unless it is no longer wanted."""
         dial = self.refill.end(writer)
         if dial is None or not self._dial_is_current(dial):
-            self.replacements.release(writer)
+            self.replacements.cancel(writer)
             self._effects.refused.append(writer)
             return
 
         key = dial.endpoint.key
-        self.refill.connected(key)
+        self.refill.record_connected(key)
         self.endpoints.mark_reachable(key)
         entry = self.endpoints.get(key)
         assert entry is not None
@@ -456,11 +438,11 @@ class PoolCore:
         record = WriterRecord(writer, entry.endpoint, dial.generation, opened_at=self._now, epoch=dial.endpoint.epoch)
 
         # A replaced writer drains in the same step, so a new route finds exactly one of the two.
-        replaced = self._retire_predecessor(dial)
+        has_replaced_writer = self._retire_victim_of(dial)
         self.inventory.add(record, self._now)
 
         # Only an additional writer of the pending generation stays Warm.
-        if replaced or record.generation == self.generations.active:
+        if has_replaced_writer or record.generation == self.generations.active:
             self._activate(record, Transition.COMMITTED)
 
     def _dial_is_current(self, dial: Dial) -> bool:
@@ -480,23 +462,23 @@ class PoolCore:
             return False
         return dial.endpoint.key in pending.map.by_key
 
-    def _retire_predecessor(self, dial: Dial) -> bool:
-        """Drain the writer that this dial replaces, if that writer still needs replacing. Return whether it did."""
+    def _retire_victim_of(self, dial: Dial) -> bool:
+        """Drain the single writer that this dial was to replace, if it is still Active. Return whether it did."""
         if dial.replaces is None:
             return False
         victim = self.inventory.get(dial.replaces)
         if victim is None or not victim.active:
-            self.replacements.release(dial.writer)
+            self.replacements.cancel(dial.writer)
             return False
-        retiring_writer = self.replacements.commit(dial.writer)  # None if the reservation has been released.
+        retiring_writer = self.replacements.retire_victim(dial.writer)  # None if it was cancelled.
         if retiring_writer != victim.writer:
             return False
         self._drain(victim, Transition.REPLACED)
-        victim.replaced_by_timer = True
+        victim.exempt_from_deadline = True  # Only a timer replaces single writers.
         return True
 
     def _end_dial(self, writer: WriterId) -> Dial | None:
-        self.replacements.release(writer)
+        self.replacements.cancel(writer)
         return self.refill.end(writer)
 
     def _on_dial_failed(self, writer: WriterId, reason: str) -> None:
@@ -509,7 +491,7 @@ class PoolCore:
             return
 
         outage = key in self._dialer.outage_endpoints()
-        is_quarantined = self.refill.failed(key, self.policy, outage, self._rng, self._now)
+        is_quarantined = self.refill.record_failed_dial(key, self.policy, outage, self._rng, self._now)
         if is_quarantined:
             self._notify_quarantined(key)
 
@@ -534,13 +516,15 @@ class PoolCore:
         if entry is None or record.closing is not None:
             return
         if reason is EndReason.WORKER_SHUTDOWN:
-            self.refill.worker_left(key, self._now)
+            self.refill.record_worker_shutdown(key, self._now)
             was_removed = self.endpoints.mark_shutting_down(key)
             if was_removed:
-                self._release_endpoint(key)
+                self._clean_up_endpoint(key)
         elif reason is EndReason.LOST and not entry.drained:
             outage = key in self._dialer.outage_endpoints()
-            is_quarantined = self.refill.writer_lost(key, record.opened_at, self.policy, outage, self._rng, self._now)
+            is_quarantined = self.refill.record_lost_writer(
+                key, record.opened_at, self.policy, outage, self._rng, self._now
+            )
             if is_quarantined:
                 self._notify_quarantined(key)
 
@@ -566,16 +550,28 @@ class PoolCore:
 
     # --- Endpoint map ---
 
+    def _on_map_read(self, event: MapRead) -> None:
+        """Pass a map to the debouncer, without the worker processes that are known to have been restarted."""
+        self.endpoints.record_epochs(event.endpoints)
+        current = [
+            endpoint
+            for endpoint in event.endpoints
+            if not self.endpoints.is_superseded(endpoint.worker, endpoint.epoch)
+        ]
+        self.debouncer.read(DesiredMap.of(current, event.revision), self._now)
+
     def _accept_stable_map(self) -> None:
         """Apply the latest endpoint map, once it has stopped changing."""
-        changed_at = self.debouncer.unsettled_since  # Waiting for a stable map must not lengthen a grace period.
-        accepted = self.debouncer.settle(self._now)
+        changed_at = self.debouncer.unstable_since  # Waiting for a stable map must not lengthen a grace period.
+        accepted = self.debouncer.accept_if_stable(self._now)
         if accepted is not None:
             assert changed_at is not None
-            self._apply_map_changes(self.endpoints.apply(accepted, changed_at))
+            changes = self.endpoints.apply(accepted, changed_at)
+            self._on_endpoints_changed(changes)
             self._update_generation_for(accepted)
 
-    def _apply_map_changes(self, changes: MapChanges) -> None:
+    def _on_endpoints_changed(self, changes: MapChanges) -> None:
+        """Update the writers and the backoff of the endpoints that a new map has changed."""
         for endpoint in changes.changed:
             self.inventory.update_endpoint(endpoint)
             self._evict_superseded(endpoint)
@@ -587,26 +583,26 @@ class PoolCore:
         for key in changes.vanished:
             self._notify(NoticeKind.ENDPOINT_VANISHED, key)
         for key in changes.removed:
-            self._release_endpoint(key)
+            self._clean_up_endpoint(key)
 
     def _remove_superseded_endpoints(self) -> None:
         """End the grace period of a process whose worker has restarted at another address, and close its writers."""
         if self.debouncer.unstable is not None:
             return  # The next map may list the new process at the same address.
-        for key in self.endpoints.superseded():
-            self.endpoints.expire(key)
+        for key in self.endpoints.vanished_and_superseded():
+            self.endpoints.remove_vanished(key)
             for record in self.inventory.of_endpoint(key):
                 if self.endpoints.is_superseded(key.worker, record.epoch):
                     record.superseded = True
                     self._evict(record, Transition.REPLACED)
-            self._release_endpoint(key)
+            self._clean_up_endpoint(key)
 
     def _expire_vanished_endpoints(self) -> None:
         """Remove the endpoints whose grace period is over, even if that leaves a cell without writers."""
         for key in self.endpoints.overdue(self.policy, self._now):
-            self.endpoints.expire(key)
+            self.endpoints.remove_vanished(key)
             self._notify(NoticeKind.ENDPOINT_EXPIRED, key)
-            self._release_endpoint(key)
+            self._clean_up_endpoint(key)
 
     def _on_drain_worker(self, event: DrainWorker) -> None:
         """Apply an operator's drain, even if it leaves a cell without writers."""
@@ -621,23 +617,23 @@ class PoolCore:
                 continue
             self._cancel_dials(self.refill.of_endpoint(key))
             for record in self.inventory.of_endpoint(key):
-                self._withdraw(record, Transition.OPERATOR)
+                self._take_out_of_use(record, Transition.OPERATOR)
             if self.endpoints.get(key) is None:  # `set_drained` has removed it, because it had vanished.
-                self._release_endpoint(key)
+                self._clean_up_endpoint(key)
 
-    def _release_endpoint(self, key: EndpointKey) -> None:
-        """Cancel the dials, retire the writers and drop the history of an endpoint that is no longer tracked."""
+    def _clean_up_endpoint(self, key: EndpointKey) -> None:
+        """Cancel the dials, drain the writers and drop the history of an endpoint that is no longer tracked."""
         self._cancel_dials(self.refill.of_endpoint(key))
         for record in self.inventory.of_endpoint(key):
-            self._withdraw(record, Transition.ENDPOINT_GONE)
+            self._take_out_of_use(record, Transition.ENDPOINT_GONE)
         self._dialer.forget(key)
 
     # --- Floors and draining ---
 
     def _update_floors(self) -> None:
-        """Compute `targets`, the number of writers that each endpoint should have now."""
+        """Compute `floor_targets`, the number of writers that each endpoint should have now."""
         endpoints = self.endpoints.dialable()
-        busy_cells = cells_of(record.endpoint for record in self.inventory if record.bound)
+        busy_cells = cells_of(record.endpoint for record in self.inventory if record.open_routes)
         self.floors.update(self.served_cells(), busy_cells, self._now)
         targets = self.floors.targets(self.policy, endpoints, sole_endpoints(endpoints), self._now)
 
@@ -645,10 +641,10 @@ class PoolCore:
         missing_writers = {}
         for key, target in targets.items():
             deficit = target.count - len(self.inventory.active(key))
-            if deficit > 0 and self.refill.failing(key, self._now):
+            if deficit > 0 and self.refill.keeps_failing(key, self._now):
                 missing_writers[key] = deficit
-        self.floors.set_unreachable(missing_writers, endpoints, self._now)
-        self.targets = compensate_for_unreachable(targets, endpoints, missing_writers)
+        self.floors.set_unreachable(missing_writers.keys(), endpoints, self._now)
+        self.floor_targets = compensate_for_unreachable(targets, endpoints, missing_writers)
 
     def _promote_needed_writers(self) -> None:
         """Activate a Warm writer before its generation is committed if routes would otherwise lack a writer."""
@@ -672,15 +668,21 @@ class PoolCore:
         required = self.served_cells()
         for endpoint in self.endpoints.dialable():
             active = self.inventory.active(endpoint.key)
-            surplus = len(active) - self.targets[endpoint.key].count
-            if surplus <= 0 or not self.floors.past_grace(endpoint.cells, self._now):
+            surplus = len(active) - self.floor_targets[endpoint.key].count
+            if surplus <= 0:
                 continue
+            if not self.floors.past_grace(endpoint.cells, self._now):
+                continue  # A cell keeps its surplus for a while after its traffic or one of its endpoints has returned.
             if coverage is None:
                 coverage = self.coverage()
 
-            idle = [record for record in self.replacements.unreserved(active) if not record.bound]
+            idle = [record for record in self.replacements.not_being_replaced(active) if not record.open_routes]
             # Drain degraded writers first, then the newest, because old tunnels have proven stable.
-            for record in sorted(idle, key=lambda record: (not record.degraded, -record.writer))[:surplus]:
+            newest_first = sorted(idle, key=lambda record: record.writer, reverse=True)  # Ids grow with each dial.
+            degraded = [record for record in newest_first if record.degraded]
+            healthy = [record for record in newest_first if not record.degraded]
+            draining_order = degraded + healthy
+            for record in draining_order[:surplus]:
                 if coverage.can_spare((record,), required, self.policy.survivability_min):
                     coverage.subtract(record)
                     self._drain(record, Transition.SHRUNK)
@@ -691,7 +693,9 @@ class PoolCore:
         sweep = sweep_draining(tuple(self.inventory), self.policy, self._now)
         for record in sweep.warn:
             record.warned = True
-            self._notify(NoticeKind.DRAIN_TTL, f"writer {record.writer} to {record.key.worker}, {record.bound} routes")
+            self._notify(
+                NoticeKind.DRAIN_TTL, f"writer {record.writer} to {record.key.worker}, {record.open_routes} routes"
+            )
         for record, reason in sweep.close:
             self._close(record, reason)
 
@@ -702,7 +706,7 @@ class PoolCore:
             return
 
         required = groups_of(self.endpoints.dialable())
-        listed = {endpoint.key for endpoint in self.endpoints.listed()}
+        listed = {endpoint.key for endpoint in self.endpoints.dialable_and_listed()}
         active = count_coverage(self.inventory, lambda record: record.active)
         serving = self.coverage()
         for record in fallbacks:
@@ -719,32 +723,33 @@ class PoolCore:
 
     def _start_probes(self) -> None:
         """Test the quarantined endpoints that have neither a writer nor a dial. A success ends the quarantine."""
-        unused = {}
+        eligible = {}
         for endpoint in self.endpoints.dialable():
             key = endpoint.key
             if not self.refill.quarantined(key, self._now):
                 continue
             has_writer = any(record.live for record in self.inventory.of_endpoint(key))
             if not has_writer and not self.refill.of_endpoint(key):
-                unused[key] = endpoint
-        self._effects.probes.extend(unused[key] for key in self.probes.due(unused, self._now))
+                eligible[key] = endpoint
+        for key in self.probes.start_due(eligible.keys(), self._now):
+            self._effects.probes.append(eligible[key])
 
     # --- Generations ---
 
     def _update_generation_for(self, accepted: DesiredMap) -> None:
         """Start, retarget or drop the pending generation after a new endpoint map was accepted."""
-        committed = self.generations.committed
+        active_map = self.generations.active_map
         pending = self.generations.pending
         swap_is_pending = pending is not None and pending.replace_all
 
         # There are three cases:
         # 1. The pool has no generation yet. The first map with endpoints becomes generation 1 at once.
-        # 2. The map differs from the committed one, or a swap is under way. A generation must be built for this map.
+        # 2. The map differs from `active_map`, or a swap is under way. A generation must be built for this map.
         # 3. The map has changed back before its generation was committed, so that generation is not needed.
-        if committed is None:
+        if active_map is None:
             if accepted.endpoints:
                 self.generations.bootstrap(accepted)
-        elif committed.hash != accepted.hash or swap_is_pending:
+        elif active_map.hash != accepted.hash or swap_is_pending:
             self._request_generation(Trigger.MAP)
         elif pending is not None:
             self.generations.drop()
@@ -755,20 +760,20 @@ class PoolCore:
         if accepted is None or not self.generations.active:
             self._notify(NoticeKind.SWAP_REFUSED, "there is no endpoint map yet")
             return
-        superseded = self.generations.request(trigger, accepted, self._now)
-        if superseded is not None:
-            self._reassign_writers(superseded, next_generation=self.generations.pending)
+        discarded = self.generations.request(trigger, accepted, self._now)
+        if discarded is not None:  # A generation was pending for an older map.
+            self._reassign_writers(discarded, next_generation=self.generations.pending)
 
     def _reassign_writers(self, discarded: PendingGeneration, next_generation: PendingGeneration | None) -> None:
         """Find a new generation for each writer of a pending generation that will never be committed."""
         for record in self.inventory:
-            if record.generation != discarded.key.generation or not record.in_generation:
+            if record.generation != discarded.key.generation or not record.warm_or_active:
                 continue
 
             # 1. The next pending generation takes the writer if it has the writer's endpoint.
             # 2. A writer that was activated early may have routes, so it joins the active generation.
             # 3. Any other writer is still Warm, and is closed.
-            if next_generation is not None and next_generation.lists(record):
+            if next_generation is not None and next_generation.map_includes(record):
                 record.generation = next_generation.key.generation
             elif record.active:
                 record.generation = self.generations.active
@@ -793,6 +798,7 @@ class PoolCore:
                 self._request_generation(Trigger.PERIODIC)
 
     def _schedule_reinit(self) -> None:
+        """Set the time of the next periodic swap, which the policy calls a reinit."""
         jitter_s = self.policy.reinit_interval_s * REINIT_JITTER
         self.generations.reinit_at = self._now + self.policy.reinit_interval_s + self._rng.uniform(-jitter_s, jitter_s)
 
@@ -805,8 +811,10 @@ class PoolCore:
 
         # A periodic swap is not urgent, so it waits until each endpoint has a new writer or has failed a dial.
         is_only_periodic = pending.triggers == {Trigger.PERIODIC}
-        if is_only_periodic and not all(map(self._has_failed, assessment.missing_endpoints)):
-            return
+        if is_only_periodic:
+            for key in assessment.missing_endpoints:
+                if not self._is_failed_or_quarantined(key):
+                    return
         self._effects.commit = pending.key
 
     def _commit_generation(self, key: GenerationKey) -> None:
@@ -820,10 +828,11 @@ class PoolCore:
             return
 
         for record in self.inventory:
-            if record.in_generation:
+            if record.warm_or_active:
                 self._commit_writer(record, pending, assessment)
             elif Trigger.OPERATOR in pending.triggers:
-                self._restore_deadline(record)  # An operator's swap also ends the writers that are already draining.
+                # An operator's swap must also end the writers that are already draining.
+                self._end_deadline_exemption(record)
         self.generations.commit(assessment.missing_groups)
 
         if assessment.missing_groups or assessment.missing_endpoints:
@@ -843,13 +852,13 @@ class PoolCore:
         has_vanished = entry is not None and not entry.listed
         # A periodic swap must not break a long answer, so a writer that it replaces drains without a deadline.
         is_periodic = Trigger.PERIODIC in pending.triggers and Trigger.OPERATOR not in pending.triggers
-        replaced_by_timer = is_periodic and pending.lists(record)
+        exempt_from_deadline = is_periodic and pending.map_includes(record)
 
         # There are five cases:
         # 1. The writer was dialed for the new generation, or is carried over into it. It becomes or stays Active.
         # 2. Any other Warm writer was never used, and is closed.
         # 3. Its endpoint has vanished from the map. It stays Active for the endpoint's grace period.
-        # 4. New writers cover its endpoint. It drains.
+        # 4. New writers cover its endpoint. It drains, or is closed at once if the policy has `close_covered`.
         # 5. Nothing replaces it. It drains, but goes on accepting routes as a fallback.
         if is_fresh(record, pending):
             record.generation = pending.key.generation
@@ -861,12 +870,12 @@ class PoolCore:
             record.generation = pending.key.generation
         elif is_replaced(assessment, record):
             self._drain(record, Transition.COVERED)
-            record.replaced_by_timer = replaced_by_timer
-            if self.policy.close_covered and not replaced_by_timer:
+            record.exempt_from_deadline = exempt_from_deadline
+            if self.policy.close_covered and not exempt_from_deadline:
                 self._close(record, Transition.EVICTED)
         else:
             self._drain(record, Transition.LEFT_STALE)
-            record.replaced_by_timer = replaced_by_timer
+            record.exempt_from_deadline = exempt_from_deadline
             until = self._now + STALE_TTL_S if self.policy.stale_mode is StaleMode.TTL else None
             self.inventory.set_fallback(record, fallback=True, until=until)
 
@@ -876,21 +885,22 @@ class PoolCore:
         is_first_request = self.shutdown.begin(grace_s, self._now)  # A later one can only shorten the grace period.
         if not is_first_request:
             return
-        self._gate.close()
+        self._readiness_gate.close()
         self._effects.readiness = self.readiness
-        self._effects.retry_binds = True  # Held binds must fail now.
+        self._effects.retry_binds = True  # The requests that wait for a writer must fail now.
         self._cancel_dials(self.refill.dials.values())
         for record in self.inventory:
-            self._withdraw(record, Transition.SHUTDOWN)
+            self._take_out_of_use(record, Transition.SHUTDOWN)
 
     def _advance_shutdown(self) -> None:
         """Close all writers once their routes or the grace period have ended, and report when nothing is left."""
+        # The stage becomes CLOSING when no route or no time is left, and RELEASED when nothing is `remaining`.
         remaining = len(self.inventory) + len(self.refill.dials) + len(self.probes.in_flight)
-        stage = self.shutdown.step(self.inventory.bound(), remaining, self._now)
+        stage = self.shutdown.step(self.inventory.open_routes(), remaining, self._now)
         if stage is ShutdownStage.CLOSING:
             for record in self.inventory:
                 self._evict(record, Transition.SHUTDOWN)
-        self._effects.released = stage is ShutdownStage.RELEASED
+        self._effects.shutdown_complete = stage is ShutdownStage.RELEASED
 
     # --- Invariants ---
 
@@ -902,9 +912,9 @@ class PoolCore:
         self.replacements.check()
         self.generations.check(self.debouncer.accepted)
 
-        current = self.generations.current
+        current = self.generations.current_numbers
         for record in self.inventory:
-            if record.in_generation and record.generation not in current:
+            if record.warm_or_active and record.generation not in current:
                 raise PoolBugError(f"writer {record.writer} has generation {record.generation}, not {sorted(current)}")
             if record.active and self.endpoints.get(record.key) is None:
                 raise PoolBugError(f"writer {record.writer} is Active, but endpoint {record.key} is not tracked")
@@ -917,8 +927,8 @@ class PoolCore:
                 raise PoolBugError(f"writer {writer} is {phase.value} but not in the inventory")
             if phase is ReplacementPhase.RETIRING and victim.contour is not Contour.DRAINING:
                 raise PoolBugError(f"writer {writer} is Retiring but {victim.contour.value}")
-        for new_writer, writer in self.replacements:
+        for new_writer, writer in self.replacements.victims().items():
             if new_writer not in self.refill.dials:
                 raise PoolBugError(f"writer {writer} is reserved for {new_writer}, which is not being dialed")
-        if self.generations.active and self.generations.committed is None:
+        if self.generations.active and self.generations.active_map is None:
             raise PoolBugError("a generation is active without a map")

@@ -66,7 +66,7 @@ class PoolPolicy(BaseModel):
         description="Time for which a worker missing from the map keeps its tunnels; heartbeats extend it up to 120",
     )
 
-    # Draining (inventory.py)
+    # Draining (draining.py)
     drain_ttl_s: float = Field(default=90.0, ge=0, description="Time after which a draining tunnel logs a warning")
     force_close_s: float = Field(
         default=0.0, ge=0, description="Time, at least drain_ttl_s, until a draining tunnel is closed; 0 means 300"

@@ -14,7 +14,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from enum import Enum, StrEnum
 
-from segue_router.tunnel_pool.core.inventory import Coverage
+from segue_router.tunnel_pool.core.coverage import Coverage
 from segue_router.tunnel_pool.core.model import Cell, PoolBugError
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 

@@ -7,11 +7,11 @@ next dial grows with the endpoint's consecutive failures:
     failures   17 to 23     exponential backoff, from 0.5 s to 30 s
     failures   24 or more   quarantine: no dial for `quarantine_s`
 
-An endpoint is also quarantined if it *flaps*, that is, if its tunnels repeatedly break soon after connecting. The only
-endpoint of a cell, or any endpoint of a cell without writers, is in *outage mode* instead. Its backoff is at most 2 s,
-and it is never quarantined.
+An endpoint is also quarantined if it flaps, that is, if its tunnels repeatedly break soon after connecting. The only
+endpoint of a cell, or any endpoint of a cell without writers, is in outage mode instead. Its backoff is at most 2 s,
+no quarantine begins, and one that began earlier is ignored.
 
-`Probes` schedules test connections, which can end a quarantine early.
+A successful dial or probe (test connection) ends the backoff and the quarantine.
 
 This module only keeps state; `TunnelPool` performs the dials. Times are the caller's monotonic seconds.
 """
@@ -19,7 +19,7 @@ This module only keeps state; `TunnelPool` performs the dials. Times are the cal
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -32,12 +32,11 @@ FAST_RETRY_S = 0.2
 RECONNECT_MIN_S = 0.5
 RECONNECT_MAX_S = 30.0
 OUTAGE_RECONNECT_MAX_S = 2.0
-DIALS_PER_CELL = 8
+DIALS_PER_CELL = 8  # The maximum number of dials in flight to the endpoints of one cell.
 FLAP_S = 20.0  # A tunnel that breaks before this age counts as a flap.
 UNREACHABLE_FAILURES = 3  # Consecutive failed dials after which the operator is told.
-QUARANTINE_FLAPS = 2
-QUARANTINE_FAILURES = 24
-PROBE_INTERVAL_S = 60.0
+QUARANTINE_FLAPS = 2  # Consecutive flaps that start a quarantine.
+QUARANTINE_FAILURES = 24  # Consecutive failed dials that start a quarantine.
 
 
 def redial_delay_s(failures: int, outage: bool, rng: RandomSource) -> float:
@@ -84,8 +83,8 @@ class DialHistory:
 
     failures: int = 0  # Consecutive failed dials.
     flaps: int = 0  # Consecutive writers that broke shortly after connecting.
-    last_flap: float = float("-inf")
-    next_at: float = float("-inf")  # The earliest time of the next dial.
+    last_flap_at: float = float("-inf")
+    next_dial_at: float = float("-inf")  # The end of the backoff.
     failed_at: float = float("-inf")  # The time of the last failed dial or lost writer.
     quarantined_until: float | None = None
 
@@ -129,26 +128,28 @@ class Refill:
                 del self._by_endpoint[dial.endpoint.key]
         return dial
 
-    def connected(self, key: EndpointKey) -> None:
+    def record_connected(self, key: EndpointKey) -> None:
         """Clear the endpoint's backoff and quarantine after a successful dial."""
         history = self._history(key)
         history.failures = 0
-        history.next_at = float("-inf")
+        history.next_dial_at = float("-inf")
         history.quarantined_until = None
 
-    def failed(self, key: EndpointKey, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float) -> bool:
+    def record_failed_dial(
+        self, key: EndpointKey, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float
+    ) -> bool:
         """Record a failed dial. Return True if the endpoint is quarantined as a result."""
         self.counts.failures += 1
         history = self._history(key)
         history.failures += 1
         history.failed_at = now
-        history.next_at = now + redial_delay_s(history.failures, outage, rng)
+        history.next_dial_at = now + redial_delay_s(history.failures, outage, rng)
         if outage or history.failures < QUARANTINE_FAILURES:
             return False
         self._quarantine(history, policy, now)
         return True
 
-    def writer_lost(
+    def record_lost_writer(
         self, key: EndpointKey, opened_at: float, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float
     ) -> bool:
         """Record a broken tunnel. Return True if the endpoint is quarantined as a result.
@@ -157,32 +158,32 @@ class Refill:
         """
         history = self._history(key)
         history.failed_at = now
-        history.next_at = max(history.next_at, now + rng.uniform(0.0, FAST_RETRY_S))
+        history.next_dial_at = max(history.next_dial_at, now + rng.uniform(0.0, FAST_RETRY_S))
 
         if now - opened_at >= FLAP_S:
             history.flaps = 0  # The tunnel was stable.
             return False
-        if opened_at < history.last_flap:
-            return False  # This flap has been counted.
+        if opened_at < history.last_flap_at:
+            return False  # The tunnel was already open at the last flap, so it belongs to that one.
 
         self.counts.flaps += 1
         history.flaps += 1
-        history.last_flap = now
+        history.last_flap_at = now
         if outage:
             # In place of a quarantine, skip the fast retries and back off further with each flap.
             delay_s = redial_delay_s(FAST_RETRIES + history.flaps, outage=True, rng=rng)
-            history.next_at = max(history.next_at, now + delay_s)
+            history.next_dial_at = max(history.next_dial_at, now + delay_s)
             return False
         if history.flaps < QUARANTINE_FLAPS:
             return False
         self._quarantine(history, policy, now)
         return True
 
-    def worker_left(self, key: EndpointKey, now: float) -> None:
+    def record_worker_shutdown(self, key: EndpointKey, now: float) -> None:
         """Delay the redial of a worker that is shutting down, because it may briefly still accept connections."""
         history = self._history(key)
         history.failed_at = now
-        history.next_at = max(history.next_at, now + RECONNECT_MIN_S)
+        history.next_dial_at = max(history.next_dial_at, now + RECONNECT_MIN_S)
 
     def reset(self, key: EndpointKey) -> None:
         """Forget the endpoint's failures, for example after a worker restart or a successful probe."""
@@ -193,7 +194,7 @@ class Refill:
         history = self._histories.get(key)
         return history is not None and history.quarantined_until is not None and now < history.quarantined_until
 
-    def failing(self, key: EndpointKey, now: float) -> bool:
+    def keeps_failing(self, key: EndpointKey, now: float) -> bool:
         """Return whether the endpoint has used up its fast retries or is quarantined."""
         history = self._histories.get(key)
         return history is not None and (history.failures > FAST_RETRIES or self.quarantined(key, now))
@@ -204,8 +205,8 @@ class Refill:
         if history is None:
             return float("-inf")
         if outage:
-            return min(history.next_at, history.failed_at + OUTAGE_RECONNECT_MAX_S)
-        return max(history.next_at, history.quarantined_until or float("-inf"))
+            return min(history.next_dial_at, history.failed_at + OUTAGE_RECONNECT_MAX_S)
+        return max(history.next_dial_at, history.quarantined_until or float("-inf"))
 
     def failures(self, key: EndpointKey) -> int:
         """Return the endpoint's number of consecutive failed dials."""
@@ -224,10 +225,13 @@ class Refill:
                 return False
         return True
 
-    def allowed(
+    def select_allowed(
         self, requests: Sequence[DialRequest], now: float, outage: Collection[EndpointKey] = ()
     ) -> AllowedDials:
-        """Apply backoff and concurrency limits to dial requests. `outage` lists the endpoints in outage mode."""
+        """Select the requests that backoff and the concurrency limits allow to start now. This starts none of them.
+
+        Earlier requests take precedence. `outage` lists the endpoints in outage mode.
+        """
         per_cell: Counter[Cell] = Counter(cell for dial in self.dials.values() for cell in dial.endpoint.cells)
         per_endpoint: Counter[EndpointKey] = Counter(dial.endpoint.key for dial in self.dials.values())
         chosen: list[DialRequest] = []
@@ -259,9 +263,9 @@ class Refill:
         for writer, dial in self.dials.items():
             if writer != dial.writer or writer > self._last_writer:
                 raise PoolBugError(f"dial {dial.writer} is stored under id {writer} (last id: {self._last_writer})")
-        listed = {writer for dials in self._by_endpoint.values() for writer in dials}
-        if listed != set(self.dials):
-            raise PoolBugError(f"dials {sorted(self.dials)} are in flight, but the index has {sorted(listed)}")
+        indexed = {writer for dials in self._by_endpoint.values() for writer in dials}
+        if indexed != set(self.dials):
+            raise PoolBugError(f"dials {sorted(self.dials)} are in flight, but the index has {sorted(indexed)}")
 
     def _history(self, key: EndpointKey) -> DialHistory:
         return self._histories.setdefault(key, DialHistory())
@@ -270,38 +274,3 @@ class Refill:
         history.quarantined_until = now + policy.quarantine_s
         history.flaps = 0
         self.counts.quarantines += 1
-
-
-class Probes:
-    """Schedules test connections to endpoints that are quarantined.
-
-    A successful probe ends a quarantine. A failed probe has no effect, so probing never prolongs an outage.
-    """
-
-    def __init__(self) -> None:
-        self.in_flight: set[EndpointKey] = set()
-        self._last_probe_at: dict[EndpointKey, float] = {}
-
-    def due(self, unused: Iterable[EndpointKey], now: float) -> list[EndpointKey]:
-        """Return the unused endpoints to probe now, and mark their probes as in flight.
-
-        An endpoint is unused if it is quarantined and has neither a writer nor a dial. Its first probe is due
-        `PROBE_INTERVAL_S` after it becomes unused.
-        """
-        unused = dict.fromkeys(unused)
-        # Forget the endpoints that are in use again, so that their interval starts afresh next time.
-        for key in [key for key in self._last_probe_at if key not in unused and key not in self.in_flight]:
-            del self._last_probe_at[key]
-
-        due = []
-        for key in unused:
-            since = self._last_probe_at.setdefault(key, now)
-            if now - since >= PROBE_INTERVAL_S and key not in self.in_flight:
-                self._last_probe_at[key] = now
-                self.in_flight.add(key)
-                due.append(key)
-        return due
-
-    def ended(self, key: EndpointKey) -> None:
-        """Record that a probe has finished."""
-        self.in_flight.discard(key)

@@ -25,7 +25,7 @@ from segue_router.tunnel_pool.core.replacement import ReplacementPhase
 
 @dataclass(frozen=True, slots=True)
 class WriterView:
-    """The state of one writer. `inventory.WriterRecord` describes the fields."""
+    """The state of one writer."""
 
     writer: WriterId
     worker: str
@@ -34,15 +34,15 @@ class WriterView:
     cells: tuple[Cell, ...]
     contour: Contour
     generation: int
-    epoch: int
-    age_s: float
-    contour_age_s: float
-    bound: int  # Open routes.
+    epoch: int  # The epoch of the worker process; 0 if unknown.
+    age_s: float  # Time since it connected.
+    contour_age_s: float  # Time since it became Warm, Active or Draining.
+    open_routes: int
     idle_s: float | None  # None while a route is open.
     degraded: tuple[str, ...]  # The reasons for poor health.
     replacement: ReplacementPhase
     fallback: bool  # It is draining, but accepts routes because nothing has replaced it.
-    closing: Transition | None  # Why the pool is closing it.
+    closing: Transition | None  # Why the pool is closing it; None if it is not.
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class EndpointView:
     vanished_s: float | None  # Time since the endpoint left the map; None while it is listed.
     drained: bool
     floor: int  # The target number of writers.
-    reason: FloorReason
+    reason: FloorReason  # The rule that determined the floor.
     active: int  # Active writers.
     dialing: int  # Dials in flight.
     failures: int  # Consecutive failed dials.
@@ -64,13 +64,16 @@ class EndpointView:
 
 @dataclass(frozen=True, slots=True)
 class MapView:
-    """The versions of the endpoint map that were last accepted (`hash`, `revision`), committed and read."""
+    """The endpoint map at each of its three stages. A stage that no map has reached has "", 0 or None."""
 
+    # The accepted map, and the time since it was accepted.
     hash: str
     revision: int
     age_s: float
+    # The map of the active generation.
     committed_hash: str
     committed_revision: int
+    # The last map that was read from the catalog, and the time since then.
     revision_read: int
     read_age_s: float | None
 
@@ -83,12 +86,12 @@ class PendingView:
     replace_all: bool  # Whether it redials every tunnel, instead of taking over the existing ones.
     triggers: tuple[str, ...]  # The reasons for which it was requested.
     age_s: float
-    waiting_s: float  # Time since the request, including expired and superseded attempts.
-    writers: int  # Its writers that have connected.
+    waiting_s: float  # Like `age_s`, but including the expired or outdated pending generations that it replaced.
+    writers: int  # The connected writers that were dialed for it, without the ones that it takes over.
     deficit: int  # Writers still needed to reach every endpoint's floor.
-    ratio: float  # The fraction of the endpoint map that its writers cover.
-    missing_groups: tuple[CellFamily, ...]
-    missing_endpoints: tuple[EndpointKey, ...]
+    ratio: float  # The fraction of the groups or of the endpoints that it covers, whichever is smaller.
+    missing_groups: tuple[CellFamily, ...]  # Groups that a commit would leave with too few writers.
+    missing_endpoints: tuple[EndpointKey, ...]  # Endpoints that have a writer now, but none in this generation.
     obstacle: CommitObstacle  # Why it cannot be committed yet, or NONE.
 
 
@@ -97,7 +100,7 @@ class PoolSnapshot:
     """The whole pool at one moment. Event counts are cumulative since the pool was created."""
 
     readiness: Readiness
-    generation: int
+    generation: int  # The number of the active generation; 0 before the first.
     map: MapView
     pending: PendingView | None
     next_reinit_s: float | None  # Time until the next periodic swap; None if none is scheduled.
@@ -106,10 +109,10 @@ class PoolSnapshot:
     writers: tuple[WriterView, ...]
     endpoints: tuple[EndpointView, ...]
     by_cell: Mapping[Cell, int]  # Counts only writers that accept routes.
-    orphan_warm: int  # Warm writers that belong to neither the active nor the pending generation.
+    orphan_warm: int  # Warm writers of neither the active nor the pending generation, so never to be activated.
     preparing: int  # Writers whose replacement is being dialed.
     retiring: int  # Writers that drain because they were replaced.
-    bound: int  # Open routes.
+    open_routes: int
     dials: int
     dial_failures: int
     flaps: int
@@ -124,7 +127,7 @@ def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
     refill = core.refill
     writers = tuple(_writer_view(core, record, now) for record in inventory)
     serving = core.coverage()
-    current = generations.current  # The numbers of the active and the pending generation.
+    current = generations.current_numbers
     warm = [record for record in inventory if record.contour is Contour.WARM]
     phases = Counter(core.replacements.phases().values())
     groups = {group for endpoint in core.endpoints.dialable() for group in endpoint.groups}
@@ -142,7 +145,7 @@ def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
         orphan_warm=len([record for record in warm if record.generation not in current]),
         preparing=phases[ReplacementPhase.PREPARING],
         retiring=phases[ReplacementPhase.RETIRING],
-        bound=inventory.bound(),
+        open_routes=inventory.open_routes(),
         dials=refill.counts.dials,
         dial_failures=refill.counts.failures,
         flaps=refill.counts.flaps,
@@ -162,8 +165,8 @@ def _writer_view(core: PoolCore, record: WriterRecord, now: float) -> WriterView
         generation=record.generation,
         epoch=record.epoch,
         age_s=now - record.opened_at,
-        contour_age_s=now - record.since,
-        bound=record.bound,
+        contour_age_s=now - record.contour_since,
+        open_routes=record.open_routes,
         idle_s=None if record.idle_since is None else now - record.idle_since,
         degraded=tuple(sorted(record.degraded)),
         replacement=core.replacements.phase(record.writer),
@@ -176,7 +179,7 @@ def _endpoint_views(core: PoolCore, now: float) -> tuple[EndpointView, ...]:
     views = []
     for entry in core.endpoints:
         key = entry.endpoint.key
-        target = core.targets.get(key)  # A drained endpoint has no floor.
+        target = core.floor_targets.get(key)  # A drained endpoint has no floor.
         views.append(
             EndpointView(
                 key=key,
@@ -197,7 +200,7 @@ def _endpoint_views(core: PoolCore, now: float) -> tuple[EndpointView, ...]:
 
 def _map_view(core: PoolCore, now: float) -> MapView:
     debouncer = core.debouncer
-    committed = core.generations.committed
+    committed = core.generations.active_map
     accepted = debouncer.accepted
     return MapView(
         hash=accepted.hash if accepted else "",
@@ -220,7 +223,7 @@ def _pending_view(core: PoolCore, now: float) -> PendingView | None:
     # `assessment.fresh` counts the writers that were dialed for the generation, or that it takes over.
     deficit = 0
     for key in pending.map.by_key:
-        target = core.targets.get(key)
+        target = core.floor_targets.get(key)
         if target is not None:
             deficit += max(0, target.count - assessment.fresh.endpoints[key])
 

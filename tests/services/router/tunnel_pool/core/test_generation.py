@@ -2,7 +2,7 @@
 
 import pytest
 
-from segue_router.tunnel_pool.core.endpoints import DesiredMap
+from segue_router.tunnel_pool.core.debouncer import DesiredMap
 from segue_router.tunnel_pool.core.generation import (
     CommitObstacle,
     GenerationKey,

@@ -63,12 +63,13 @@ def eager_constants() -> Iterator[None]:
         patch.multiple(
             "segue_router.tunnel_pool.core.refill", FAST_RETRIES=1, QUARANTINE_FAILURES=3, RECONNECT_MAX_S=2
         ),
-        patch.multiple("segue_router.tunnel_pool.core.refill", FLAP_S=5, PROBE_INTERVAL_S=5),
+        patch("segue_router.tunnel_pool.core.refill.FLAP_S", 5),
+        patch("segue_router.tunnel_pool.core.probes.PROBE_INTERVAL_S", 5),
         patch.multiple("segue_router.tunnel_pool.core.floor", IDLE_S=5, RECOVERY_GRACE_S=5),
         patch("segue_router.tunnel_pool.core.replacement.SHADOW_ROTATION_S", 5),
         patch("segue_router.tunnel_pool.core.machine.STALE_TTL_S", 5),
         patch("segue_router.tunnel_pool.core.generation.PENDING_TTL_S", 30),
-        patch("segue_router.tunnel_pool.core.endpoints.MAP_UNSETTLED_S", 2),
+        patch("segue_router.tunnel_pool.core.debouncer.MAP_MAX_UNSTABLE_S", 2),
     ):
         yield
 
@@ -293,7 +294,7 @@ class PoolMachine(RuleBasedStateMachine):
             if self.shutting_down:
                 sim.run(seconds=60)
                 assert not sim.records
-                assert any(effects.released for effects in sim.recent_effects)
+                assert any(effects.shutdown_complete for effects in sim.recent_effects)
             else:
                 self.assert_recovers()
         finally:

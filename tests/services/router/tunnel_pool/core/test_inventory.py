@@ -2,17 +2,9 @@
 
 import pytest
 
-from segue_router.tunnel_pool.core.inventory import (
-    TRANSITIONS,
-    Contour,
-    Inventory,
-    Transition,
-    count_coverage,
-    fallback_can_end,
-    next_contour,
-    sole_endpoints,
-    sweep_draining,
-)
+from segue_router.tunnel_pool.core.coverage import count_coverage, sole_endpoints
+from segue_router.tunnel_pool.core.draining import fallback_can_end, sweep_draining
+from segue_router.tunnel_pool.core.inventory import TRANSITIONS, Contour, Inventory, Transition, next_contour
 from segue_router.tunnel_pool.core.model import CellFamily, PoolBugError
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 from tests.services.router.tunnel_pool.support.simulation import endpoint, record
@@ -68,14 +60,14 @@ def test_an_endpoint_counts_in_each_of_its_cells() -> None:
 
 def test_sweep_closes_empty_overdue_and_excess_writers() -> None:
     policy = POLICY.updated(drain_threshold=2)
-    empty = record(1, contour=Contour.DRAINING, since=0.0)
-    young = record(2, contour=Contour.DRAINING, since=100.0, bound=1)
-    warned = record(3, contour=Contour.DRAINING, since=0.0, bound=1)
-    late = record(4, contour=Contour.DRAINING, since=-200.0, bound=1)
+    empty = record(1, contour=Contour.DRAINING, contour_since=0.0)
+    young = record(2, contour=Contour.DRAINING, contour_since=100.0, open_routes=1)
+    warned = record(3, contour=Contour.DRAINING, contour_since=0.0, open_routes=1)
+    late = record(4, contour=Contour.DRAINING, contour_since=-200.0, open_routes=1)
     sweep = sweep_draining([empty, young, warned, late], policy, now=100.0)
     assert dict(sweep.close) == {empty: Transition.EMPTIED, late: Transition.DEADLINE}
     assert sweep.warn == (warned,)
-    crowd = [record(index, contour=Contour.DRAINING, since=float(index), bound=1) for index in range(5)]
+    crowd = [record(index, contour=Contour.DRAINING, contour_since=float(index), open_routes=1) for index in range(5)]
     assert [
         item.writer
         for item, transition in sweep_draining(crowd, policy, now=6.0).close
@@ -84,7 +76,9 @@ def test_sweep_closes_empty_overdue_and_excess_writers() -> None:
 
 
 def test_a_swap_in_a_large_cell_closes_no_busy_writer() -> None:
-    draining = [record(index, endpoint(index // 2, "A"), contour=Contour.DRAINING, bound=1) for index in range(400)]
+    draining = [
+        record(index, endpoint(index // 2, "A"), contour=Contour.DRAINING, open_routes=1) for index in range(400)
+    ]
     assert not sweep_draining(draining, POLICY, now=1.0).close
 
 
@@ -102,7 +96,7 @@ def test_a_swap_in_a_large_cell_closes_no_busy_writer() -> None:
 def test_fallback_ends_only_when_its_cell_can_spare_it(
     others: int, listed: bool, minimum: int, now: float, expected: bool
 ) -> None:
-    stale = record(1, contour=Contour.DRAINING, fallback=True, stale_until=90.0)
+    stale = record(1, contour=Contour.DRAINING, fallback=True, fallback_until=90.0)
     fresh = [record(2 + index) for index in range(others)]
     active = count_coverage(fresh)
     serving = count_coverage([stale, *fresh])

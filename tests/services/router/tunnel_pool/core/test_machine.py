@@ -23,8 +23,8 @@ from segue_router.tunnel_pool.core.generation import PENDING_TTL_S, CommitObstac
 from segue_router.tunnel_pool.core.inventory import Contour, Transition
 from segue_router.tunnel_pool.core.model import Endpoint, WorkerTarget
 from segue_router.tunnel_pool.core.policy import FloorMode, PoolPolicy, StaleMode
+from segue_router.tunnel_pool.core.probes import PROBE_INTERVAL_S
 from segue_router.tunnel_pool.core.readiness import ReadinessState
-from segue_router.tunnel_pool.core.refill import PROBE_INTERVAL_S
 from segue_router.tunnel_pool.core.replacement import SHADOW_ROTATION_S
 from segue_router.tunnel_pool.core.telemetry import take_snapshot
 from tests.services.router.tunnel_pool.support.invariants import InvariantChecker
@@ -298,7 +298,7 @@ def test_shrinking_skips_writers_with_routes(sim: Simulation) -> None:
     connect_workers(sim, count=2)
     sim.run(seconds=200)
     sessions = [sim.bind(WorkerTarget("w0")) for _ in range(8)]
-    assert all(record.bound for record in sim.active(endpoint(0).key))
+    assert all(record.open_routes for record in sim.active(endpoint(0).key))
     sim.feed(SetPolicy(STATIC.updated(writers_per_endpoint=1)))
     sim.run(seconds=1000)
     assert len(sim.active(endpoint(0).key)) == 2
@@ -420,7 +420,7 @@ def test_cell_without_writers_is_redialed_quickly(sim: Simulation) -> None:
 
 
 def test_quarantine_is_ignored_once_the_cell_has_no_writer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue_router.tunnel_pool.core.refill.PROBE_INTERVAL_S", 4000)
+    monkeypatch.setattr("segue_router.tunnel_pool.core.probes.PROBE_INTERVAL_S", 4000)
     sim = Simulation(STATIC.updated(quarantine_s=4000))
     first, second = connect_workers(sim, count=2)
     sim.fail(first.key)
@@ -514,7 +514,7 @@ def test_replacement_is_cancelled_when_its_victim_is_lost(sim: Simulation) -> No
     sim.run(seconds=1)
     sim.latency_s = 5
     sim.run(seconds=SHADOW_ROTATION_S + 1)
-    ((new_writer, victim),) = sim.core.replacements
+    ((new_writer, victim),) = sim.core.replacements.victims().items()
     sim.end(victim)
     sim.run(seconds=10)
     assert new_writer not in sim.tunnels and not sim.core.replacements.phases()

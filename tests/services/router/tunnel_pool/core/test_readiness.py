@@ -1,6 +1,6 @@
 """The pool's readiness and the shutdown stages."""
 
-from segue_router.tunnel_pool.core.inventory import count_coverage
+from segue_router.tunnel_pool.core.coverage import count_coverage
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 from segue_router.tunnel_pool.core.readiness import Readiness, ReadinessGate, ReadinessState, Shutdown, ShutdownStage
 from tests.services.router.tunnel_pool.support.simulation import endpoint, record

@@ -42,7 +42,7 @@ def short_timers() -> Iterator[None]:
     with (
         patch.multiple("segue_router.tunnel_pool.core.refill", FAST_RETRY_S=0.05, RECONNECT_MIN_S=0.05, FLAP_S=0),
         patch.multiple("segue_router.tunnel_pool.core.refill", RECONNECT_MAX_S=0.1, OUTAGE_RECONNECT_MAX_S=0.1),
-        patch("segue_router.tunnel_pool.core.endpoints.MAP_COALESCE_S", 0.02),
+        patch("segue_router.tunnel_pool.core.debouncer.MAP_COALESCE_S", 0.02),
         patch("segue_router.tunnel_pool.core.floor.RECOVERY_GRACE_S", 0),
         patch("segue_router.tunnel_pool.pool.CONNECT_TIMEOUT_S", TIMEOUT_S),
     ):
@@ -196,7 +196,7 @@ class Harness:
     async def assert_no_leaks(self) -> None:
         await self.registry.wait_idle(TIMEOUT_S)
         status = self.pool.status()
-        assert (status.routes, status.bindings, status.cleanup_permits, status.pool.bound) == (0, 0, 0, 0)
+        assert (status.routes, status.bindings, status.cleanup_permits, status.pool.open_routes) == (0, 0, 0, 0)
         assert not self.events.crashes
 
 

@@ -93,7 +93,9 @@ class InvariantChecker:
         for record in self.sim.records:
             tunnel = self.sim.tunnels.get(record.writer)
             routes = len(tunnel.entry.routes) if tunnel is not None else 0
-            assert record.bound == routes, f"writer {record.writer} counts {record.bound} routes, holds {routes}"
+            assert record.open_routes == routes, (
+                f"writer {record.writer} counts {record.open_routes} routes, holds {routes}"
+            )
 
     def check_lost_writers(self) -> None:
         """Assert that each route of a lost writer was unbound and closed exactly once."""

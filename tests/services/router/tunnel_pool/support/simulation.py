@@ -297,5 +297,5 @@ class Simulation:
         self.settle()
         usage = self.registry.snapshot()
         assert (usage.routes, usage.bindings, usage.permits, usage.cleanups) == (0, 0, 0, 0)
-        assert self.core.inventory.bound() == 0
+        assert self.core.inventory.open_routes() == 0
         assert not self.cleanup_errors
