@@ -12,8 +12,9 @@ from benchmarks.support.gpu_speed.network import Link
 from segue.continuation.objects import ObjectView
 from segue.protocol.messages import DecodeCost, PrefillCost
 from segue_worker.engines.base import EngineStats
-from segue_worker.engines.costs import Backlog, StepCosts, measure_steps
+from segue_worker.engines.costs import Backlog, StepCosts
 from segue_worker.engines.echo.engine import EchoEngine
+from segue_worker.engines.warm_up import measure_steps
 from segue_worker.paging.tables import GroupPages
 from segue_worker.read_cost import CostMeter, ReadCost
 from segue_worker.settings import WorkerSettings

@@ -8,6 +8,7 @@
 - `remote` sends requests to a running `vllm serve`, and stores no KV cache.
 - `vllm_sampling` has the sampling parameters that `vllm` and `remote` pass to vLLM.
 - `costs` turns measured step times into the predictions that routers use.
+- `warm_up` chooses the dummy requests that give an engine its first step times.
 - `gpu_warnings` reports a GPU that is unused or slowed down.
 - `grammar` and `validation` make every engine follow the same grammars and reject the same sampling parameters.
 

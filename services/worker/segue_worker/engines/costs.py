@@ -1,7 +1,7 @@
 """Learn prefill and decode costs from measured step times, and predict how long a new request would wait.
 
 An engine passes each step's duration to `StepCosts.record`. The worker's heartbeats carry the resulting tables and the
-predicted wait to the routers, which choose workers by them.
+predicted wait to the routers, which choose workers by them. The first samples come from dummy requests (`warm_up.py`).
 
 A prompt token costs more in a long context, so prefill is measured separately for each context bin. A step belongs to
 the bin that is the next power of two from the position at which it ends:
@@ -20,18 +20,17 @@ A worker that looks too slow gets no requests, and would never be measured again
 
 from __future__ import annotations
 
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from segue.protocol.messages import DecodeCost, PrefillCost
 
-# Averaging. A sample's significance, between 0 and 1, says how much it counts.
-_SMOOTHING = 0.1  # Fraction of the history that a sample of significance 1 replaces.
+# Averaging. Each sample has a weight between 0 and 1.
+_SMOOTHING = 0.1  # Fraction of the history that a sample of weight 1 replaces.
 _OUTLIER_FACTOR = 2.0  # Samples are capped at this multiple of the mean, in case the thread was descheduled.
 _INITIAL_SAMPLES = 8  # Until an estimate has this many samples, large steps can only lower it.
-_LARGE_STEP_SIGNIFICANCE = 0.5
-_FULL_SIGNIFICANCE_TOKENS = 256  # Smaller prefill steps are mostly fixed overhead, so they count for less.
+_LARGE_STEP_WEIGHT = 0.5  # A step with at least this weight is large: any decode, or a prefill of 128 tokens.
+_FULL_WEIGHT_TOKENS = 256  # Smaller prefill steps are mostly fixed overhead, so they count for less.
 _SMALLEST_CONTEXT_BIN = 256
 _MIN_PREFILL_FRACTION = 0.1  # At least this part of a step is charged to its prefill, whatever its decodes should cost.
 
@@ -39,42 +38,34 @@ _MIN_PREFILL_FRACTION = 0.1  # At least this part of a step is charged to its pr
 _MAX_TOKEN_GAP_MS = 200.0  # The target for such a step's duration, which streams see as the gap between two tokens.
 _MIN_STEP_PREFILL_TOKENS = 48  # Matrix products over fewer tokens waste much of the device's throughput.
 
-# Warm-up repeats a long prompt until six runs in a row have failed to beat the best earlier run by 5%.
-_WARMUP_STABLE_RUNS = 6
-_WARMUP_IMPROVEMENT = 0.95
-_WARMUP_LONG_PROMPT = 300
-_WARMUP_SHORT_PROMPT = 16
-_WARMUP_PREFILL_BUDGET_S = 8.0
-WARMUP_NEW_TOKENS = 6
-
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """An exponential moving average of durations, in which each sample has a weight: its significance.
+    """An exponential moving average of durations, in which each sample has a weight.
 
-    A decode step has significance 1. A prefill step has less if it is small, such as 0.25 for 64 tokens.
+    A decode step has weight 1. A prefill step has less if it is small, such as 0.25 for 64 tokens.
 
     Attributes:
         ms: The current estimate.
         count: Number of samples so far.
-        significance: The total weight behind `ms`. An old sample's part of it decays with each new sample.
+        total_weight: The sum of the samples' weights. An old sample's weight decays with each new sample.
     """
 
     ms: float = 0.0
     count: int = 0
-    significance: float = 0.0
+    total_weight: float = 0.0
 
-    def with_average(self, sample_ms: float, significance: float = 1.0) -> Estimate:
-        """Blend in a sample whose significance is between 0 and 1."""
+    def with_average(self, sample_ms: float, weight: float = 1.0) -> Estimate:
+        """Blend in a sample whose weight is between 0 and 1."""
         capped_ms = min(sample_ms, _OUTLIER_FACTOR * self.ms) if self.count else sample_ms
-        old_weight = self.significance * (1 - _SMOOTHING) ** significance
-        mean_ms = (old_weight * self.ms + significance * capped_ms) / (old_weight + significance)
-        return Estimate(mean_ms, self.count + 1, old_weight + significance)
+        old_weight = self.total_weight * (1 - _SMOOTHING) ** weight
+        mean_ms = (old_weight * self.ms + weight * capped_ms) / (old_weight + weight)
+        return Estimate(mean_ms, self.count + 1, old_weight + weight)
 
-    def with_minimum(self, sample_ms: float, significance: float) -> Estimate:
+    def with_minimum(self, sample_ms: float, weight: float) -> Estimate:
         """Keep the smaller of the estimate and a sample."""
         min_ms = min(sample_ms, self.ms) if self.count else sample_ms
-        return Estimate(min_ms, self.count + 1, max(self.significance, significance))
+        return Estimate(min_ms, self.count + 1, max(self.total_weight, weight))
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +75,7 @@ class Backlog:
     Attributes:
         decoding: Number of running jobs that are decoding.
         prefilling: The prompt positions that each other running job has yet to compute.
-        waiting: The same for jobs that are not running yet.
+        waiting: The prompt positions that each job without a lane has to compute.
         step_elapsed_ms: Time since the current step started, or 0 between steps.
         prefill_budget: Maximum prompt tokens in one step, if the engine allows fewer than a full step.
     """
@@ -105,8 +96,8 @@ class StepCosts:
         warming_up: Keep only the fastest samples, because early steps include compilation and compete with startup.
         decode: The time of a decode-only step, by batch size.
         prefill: The time per token of a prefill-only step, by context bin.
-        mixed_prefill: The same for steps that also decode, after subtracting the time for their decodes. It is used
-            for the bins that `prefill` lacks.
+        mixed_prefill: The time per prompt token of a step that also decodes, by context bin. The time for the decodes
+            is subtracted. Predictions use it only for the bins that `prefill` lacks.
     """
 
     step_tokens: int
@@ -129,11 +120,11 @@ class StepCosts:
             ms: Its wall time, including the device's work.
             decodes: Number of sequences that decoded.
             prefill_tokens: Number of prompt tokens computed.
-            context: The furthest position that any prompt reached.
+            context: The furthest position that any prompt reached. It selects the context bin.
             first_token: Whether a prompt finished and its first output token was sampled.
         """
         if not prefill_tokens:
-            self._add_sample(self.decode, decodes, ms, significance=1.0)
+            self._add_sample(self.decode, decodes, ms, weight=1.0)
             return
 
         # Subtract the cost of the step's decodes, and count a sampled first token as one more decode. Predictions add
@@ -143,17 +134,17 @@ class StepCosts:
 
         table = self.mixed_prefill if decodes else self.prefill
         context_bin = max(_SMALLEST_CONTEXT_BIN, next_power_of_two(context))
-        significance = min(1.0, prefill_tokens / _FULL_SIGNIFICANCE_TOKENS)
-        self._add_sample(table, context_bin, prefill_ms / prefill_tokens, significance)
+        weight = min(1.0, prefill_tokens / _FULL_WEIGHT_TOKENS)
+        self._add_sample(table, context_bin, prefill_ms / prefill_tokens, weight)
 
-    def _add_sample(self, table: dict[int, Estimate], key: int, ms: float, significance: float) -> None:
+    def _add_sample(self, table: dict[int, Estimate], key: int, ms: float, weight: float) -> None:
         """Update one estimate. Early samples keep the minimum, so that a slow first step cannot inflate it."""
         old = table.get(key, Estimate())
-        is_early_large_step = old.count < _INITIAL_SAMPLES and significance >= _LARGE_STEP_SIGNIFICANCE
+        is_early_large_step = old.count < _INITIAL_SAMPLES and weight >= _LARGE_STEP_WEIGHT
         if self.warming_up or is_early_large_step:
-            table[key] = old.with_minimum(ms, significance)
+            table[key] = old.with_minimum(ms, weight)
         else:
-            table[key] = old.with_average(ms, significance)
+            table[key] = old.with_average(ms, weight)
 
     def decode_ms(self, batch_size: int) -> float:
         """Predict one decode step from the next larger measured batch, or else the largest. 0 if none is measured."""
@@ -162,21 +153,26 @@ class StepCosts:
         measured_size = min((size for size in self.decode if size >= batch_size), default=max(self.decode))
         return self.decode[measured_size].ms
 
+    def _prefill_estimates(self) -> dict[int, Estimate]:
+        """Return the time per token for each measured context bin, from prefill-only steps where there were any."""
+        return self.mixed_prefill | self.prefill
+
     def prefill_ms(self, start: int, end: int) -> float:
         """Predict the time to prefill positions [start, end). Each step is charged by the bin in which it ends.
 
         With steps of 200 tokens, [100, 900) takes steps that end at 300, 500, 700 and 900. So [100, 500) is charged at
         the rate of bin 512, and [500, 900) at the rate of bin 1,024. The result is 0 if nothing is measured.
         """
-        estimates = self.mixed_prefill | self.prefill  # `prefill` wins where both have a bin.
+        estimates = self._prefill_estimates()
         total_ms = 0.0
         position = start
         for context_bin in sorted(estimates):
             if end <= context_bin or context_bin == max(estimates):
                 stop = end  # The largest measured bin also stands in for all larger bins.
             else:
-                stop = context_bin - (context_bin - start) % self.step_tokens  # The last step that ends in this bin.
-            stop = max(position, stop)
+                whole_steps = (context_bin - start) // self.step_tokens  # In the example, (512 - 100) // 200 = 2.
+                stop = start + whole_steps * self.step_tokens
+            stop = max(position, stop)  # A bin in which no step ends is charged nothing.
             total_ms += (stop - position) * estimates[context_bin].ms
             position = stop
         return total_ms
@@ -186,6 +182,7 @@ class StepCosts:
 
         The step should take at most `_MAX_TOKEN_GAP_MS`. That allows a GPU all of `step_tokens`, but a CPU far fewer.
         If the decodes take 50 ms of those 200, and 512 prompt tokens take 1,000 ms, the result is 512 * 150 / 1,000.
+        A step may take longer than the target if it would otherwise get fewer than `_MIN_STEP_PREFILL_TOKENS`.
         """
         full_step_ms = self.prefill_ms(position, position + self.step_tokens)
         decode_ms = self.decode_ms(decodes)
@@ -207,20 +204,21 @@ class StepCosts:
         """
         prompts = [*backlog.prefilling, *backlog.waiting]
         batch_size = backlog.decoding + len(backlog.prefilling)
-        step_tokens = backlog.prefill_budget or self.step_tokens
+        prefill_per_step = backlog.prefill_budget or self.step_tokens
         total_ms = sum(self.prefill_ms(prompt.start, prompt.stop) for prompt in prompts)
 
         # Add the decodes of the current step, if there is one.
         later_tokens = sum(map(len, prompts))
-        if backlog.step_elapsed_ms:
+        is_step_running = backlog.step_elapsed_ms != 0
+        if is_step_running:
             running_tokens = sum(map(len, backlog.prefilling))
             # Prompts that finish in the current step also sample a token in it.
-            prompts_finish = running_tokens <= step_tokens
+            prompts_finish = running_tokens <= prefill_per_step
             total_ms += self.decode_ms(batch_size if prompts_finish else backlog.decoding)
-            later_tokens -= min(running_tokens, step_tokens)
+            later_tokens -= min(running_tokens, prefill_per_step)
 
         # Add the decodes of each later step that these prompts fill. A new request could join a partly filled step.
-        full_steps = later_tokens // step_tokens
+        full_steps = later_tokens // prefill_per_step
         total_ms += full_steps * self.decode_ms(batch_size)
         return max(0.0, total_ms - backlog.step_elapsed_ms)
 
@@ -230,7 +228,7 @@ class StepCosts:
         A bin's own estimate would overcharge a long prompt up to twofold, because its early tokens are cheaper.
         The lengths are the bin's middle and end: 768 and 1,024 for the bin that covers 513 to 1,024.
         """
-        bins = self.mixed_prefill | self.prefill
+        bins = self._prefill_estimates()
         lengths = sorted(length for context_bin in bins for length in (context_bin * 3 // 4, context_bin))
         return tuple(PrefillCost(length, self.prefill_ms(0, length) / length) for length in lengths)
 
@@ -242,38 +240,3 @@ class StepCosts:
 def next_power_of_two(count: int) -> int:
     """Round a positive number up to a power of two."""
     return 1 << (count - 1).bit_length()
-
-
-async def measure_steps(
-    run_batch: Callable[[int, int], Awaitable[None]], lanes: int, capacity_tokens: int, max_context: int
-) -> None:
-    """Run the dummy requests that give an engine its first estimates.
-
-    Args:
-        run_batch: Runs a number of requests, with prompts of a given length, for `WARMUP_NEW_TOKENS` tokens.
-        lanes: The largest batch to run.
-        capacity_tokens: The size of the KV cache.
-        max_context: Maximum tokens of prompt plus output.
-    """
-    max_prompt = max_context - WARMUP_NEW_TOKENS
-    long_prompt = min(_WARMUP_LONG_PROMPT, capacity_tokens // 2, max_prompt)
-    short_prompt = min(_WARMUP_SHORT_PROMPT, capacity_tokens // (4 * lanes), max_prompt)
-
-    # Measure prefill and a decode batch of one.
-    durations: list[float] = []
-    while long_prompt > 1 and not has_converged(durations) and sum(durations) < _WARMUP_PREFILL_BUDGET_S:
-        started = time.monotonic()
-        await run_batch(1, long_prompt)
-        durations.append(time.monotonic() - started)
-
-    # Measure a full decode batch.
-    if short_prompt > 0 and lanes > 1:
-        for _ in range(2):  # The first run includes compilation.
-            await run_batch(lanes, short_prompt)
-
-
-def has_converged(durations: Sequence[float]) -> bool:
-    """Return whether warm-up can stop, because its last few runs did not clearly beat the fastest earlier one."""
-    earlier = durations[:-_WARMUP_STABLE_RUNS]
-    recent = durations[-_WARMUP_STABLE_RUNS:]
-    return bool(earlier) and min(recent) > _WARMUP_IMPROVEMENT * min(earlier)

@@ -17,7 +17,8 @@ Three methods move a grammar past tokens, which llguidance calls consuming them:
     masks_after       the caller      one or more masks, at once   vLLM's async scheduling and speculative decoding
     consume_allowed   the pool        how many tokens are valid    checking tokens that a remote server has sampled
 
-llguidance's `LLMatcher` is the parser state. It `is_accepting` where the output so far is complete and may end.
+llguidance's `LLMatcher` is the parser state. It `is_accepting` where the output so far is complete and may end. A mask
+then also allows the request's stop tokens.
 """
 
 from __future__ import annotations
@@ -28,7 +29,6 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import suppress
-from itertools import takewhile
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -54,11 +54,14 @@ log = get_logger(__name__)
 
 
 def load_grammar_tokenizer(folder: Path, eos: Sequence[int], override: Path | None = None) -> LLTokenizer | None:
-    """Index the tokens of `override` or the folder's tokenizer.json for llguidance. Return None if it is unusable.
-
-    If `eos` is empty, llguidance chooses the end-of-sequence token itself.
+    """Index a tokenizer's vocabulary for llguidance. Return None if the tokenizer is unusable.
 
     Call this at startup: with a large vocabulary it holds the GIL for seconds, which would stop heartbeats.
+
+    Args:
+        folder: The model's folder, which holds tokenizer.json.
+        eos: The end-of-sequence token ids. If there are none, llguidance chooses one itself.
+        override: A file to read in place of the folder's tokenizer.json.
     """
     try:
         tokenizer = json.loads((override or folder / "tokenizer.json").read_bytes())
@@ -117,41 +120,45 @@ class Grammar:
 
     # Both are set by `_compile`, on the thread pool.
     _matcher: LLMatcher
-    _next_mask: Mask  # The latest mask. Unlike `mask`, it also follows the tokens that `masks_after` consumes.
+    _current_mask: Mask  # The latest mask. `masks_after` updates only this one, and leaves the future `mask` stale.
 
     def __init__(self, request: GenerationRequest, tokenizer: LLTokenizer, vocab: int, executor: Executor) -> None:
         self._tokenizer = tokenizer
         self.executor = executor
         self._stop_ids = [token for token in request.stop_token_ids if token < vocab]
-        self._tokenizer_words = math.ceil(tokenizer.vocab_size / _WORD_BITS)  # The size of llguidance's own masks.
-        self._empty_mask = bytes(math.ceil(vocab / _WORD_BITS) * _WORD_BYTES)  # It has the size of the final masks.
+
+        # llguidance writes one bit for each token of the tokenizer, but engines need one bit for each logit.
+        self._tokenizer_words = math.ceil(tokenizer.vocab_size / _WORD_BITS)
+        logit_words = math.ceil(vocab / _WORD_BITS)
+        self._empty_mask = bytes(logit_words * _WORD_BYTES)
 
         # Two kinds of token are cleared from llguidance's masks:
         # - The tokenizer's EOS, because the request decides which tokens end the output.
         # - Tokens that have no logit but fall into the mask's last word. With 100 logits and a tokenizer of 200 tokens,
         #   the mask has 128 bits, of which 100 to 127 are cleared.
-        without_logit = range(vocab, tokenizer.vocab_size)[:_WORD_BITS]
-        mask_bits = 8 * len(self._empty_mask)
-        self._forbidden = [token for token in (*tokenizer.eos_tokens, *without_logit) if token < mask_bits]
+        mask_bits = logit_words * _WORD_BITS
+        without_logit = range(vocab, min(tokenizer.vocab_size, mask_bits))
+        self._always_cleared = [token for token in (*tokenizer.eos_tokens, *without_logit) if token < mask_bits]
 
         self.cpu_s = 0.0
         self.mask: Future[Mask] = executor.submit(self._timed, self._compile, request)
 
     def advance(self, *tokens: int) -> None:
-        """Consume tokens that their masks allow, and start computing the next mask."""
-        self.mask = self.executor.submit(self._timed, self._consume, tokens)
+        """Consume tokens that their masks allow, and start computing the next mask. Without tokens, only compute it."""
+        self.mask = self.executor.submit(self._timed, self._update_mask, tokens)
 
     def masks_after(self, tokens: Sequence[int], drafts: Sequence[int]) -> list[Mask]:
         """Consume `tokens` on the calling thread, and return the next mask and the one after each of `drafts`.
 
         `drafts` are the proposals of speculative decoding, and are not consumed. The list ends early at a draft that
-        is negative (a placeholder), forbidden or a stop token, or after which the grammar fails.
+        is negative (a placeholder), forbidden or a stop token, or after which the grammar fails. For example, if
+        the second of three drafts is forbidden, there are two masks: one after `tokens`, and one after the first draft.
 
         Raises:
             InvalidJobError: If the grammar fails before the first draft.
         """
         self.mask.result()  # Waits for the thread pool to finish with the matcher, and raises its error.
-        return self._timed(self._masks_along, tokens, drafts)
+        return self._timed(self._masks_with_drafts, tokens, drafts)
 
     def consume_allowed(self, tokens: Sequence[int]) -> Future[int]:
         """Start consuming tokens that were drawn without a mask, up to the first forbidden one, and count them.
@@ -161,9 +168,16 @@ class Grammar:
 
         It computes no mask, so call `advance` before reading `mask`.
         """
-        return self.executor.submit(lambda: sum(1 for _ in takewhile(self._consume_if_allowed, tokens)))
+        return self.executor.submit(self._consume_until_forbidden, tokens)
+
+    def _consume_until_forbidden(self, tokens: Sequence[int]) -> int:
+        for index, token in enumerate(tokens):
+            if not self._consume_if_allowed(token):
+                return index
+        return len(tokens)
 
     def _consume_if_allowed(self, token: int) -> bool:
+        """Return whether a token is allowed, and if so consume it. A stop token leaves a complete output as it is."""
         self.mask.result()  # Waits for the compilation, and raises its error.
         if token in self._stop_ids and self._matcher.is_accepting():
             return True
@@ -172,18 +186,20 @@ class Grammar:
         return self._matcher.try_consume_tokens([token]) == 1
 
     def _timed(self, work: Callable[..., _T], *args: Any) -> _T:
+        """Call `work`, and add its CPU time to `cpu_s`."""
         began = time.thread_time()
         try:
             return work(*args)
         finally:
             self.cpu_s += time.thread_time() - began
 
-    def _consume(self, tokens: Sequence[int]) -> Mask:
-        self._next_mask = self._mask_after(self._matcher, tokens)
-        return self._next_mask
+    def _update_mask(self, tokens: Sequence[int]) -> Mask:
+        """Consume `tokens` with the job's own matcher, and store and return the mask after them."""
+        self._current_mask = self._consume_and_mask(self._matcher, tokens)
+        return self._current_mask
 
-    def _masks_along(self, tokens: Sequence[int], drafts: Sequence[int]) -> list[Mask]:
-        masks = [self._consume(tokens) if tokens else self._next_mask]
+    def _masks_with_drafts(self, tokens: Sequence[int], drafts: Sequence[int]) -> list[Mask]:
+        masks = [self._update_mask(tokens) if tokens else self._current_mask]
         if not drafts:
             return masks
         # The drafts go to a copy, because llguidance cannot roll back an error, nor any token of a grammar that has
@@ -193,22 +209,23 @@ class Grammar:
             for token in drafts:
                 if token < 0 or token in self._stop_ids or not allows(masks[-1], token):
                     break
-                masks.append(self._mask_after(matcher, (token,)))
+                masks.append(self._consume_and_mask(matcher, (token,)))
         return masks
 
     def _compile(self, request: GenerationRequest) -> Mask:
+        """Create the matcher, replay a resumed job's earlier output into it, and return the first mask."""
         limits = LLParserLimits(verbose_errors=False)
         self._matcher = LLMatcher(self._tokenizer, request.sampling.grammar, log_level=0, limits=limits)
         if self._matcher.is_error():  # llguidance's messages quote the grammar, which must not reach logs or traces.
             raise InvalidJobError("the grammar is invalid or too complex to compile; correct or simplify it")
-        return self._consume(request.tokens[request.output_start :])
+        return self._update_mask(request.tokens[request.output_start :])
 
-    def _mask_after(self, matcher: LLMatcher, tokens: Sequence[int]) -> Mask:
+    def _consume_and_mask(self, matcher: LLMatcher, tokens: Sequence[int]) -> Mask:
         """Advance `matcher` past `tokens`, and return the mask of the token after them."""
         for token in tokens:  # One call per token lets other threads take the GIL during a long replay.
             matcher.consume_token(token)
 
-        # The buffer covers both the tokenizer and the logits. Padded logits have no token, and their bits stay zero.
+        # The buffer covers both the tokenizer and the logits. The bits of logits without a token stay zero.
         mask = bytearray(max(_WORD_BYTES * self._tokenizer_words, len(self._empty_mask)))
         fill_next_token_bitmask(matcher, np.ndarray((1, self._tokenizer_words), np.int32, mask))
         has_one_nonzero_byte = np.count_nonzero(np.frombuffer(mask, np.uint8)) == 1
@@ -217,7 +234,7 @@ class Grammar:
 
         # Adapt the mask to the model's logits and the request's stop tokens.
         del mask[len(self._empty_mask) :]
-        for token in self._forbidden:
+        for token in self._always_cleared:
             mask[token >> 3] &= ~(1 << (token & 7))
         if matcher.is_accepting():
             _allow(mask, self._stop_ids)

@@ -7,7 +7,8 @@ import random
 
 import pytest
 
-from segue_worker.engines.costs import Backlog, Estimate, StepCosts, has_converged
+from segue_worker.engines.costs import Backlog, Estimate, StepCosts
+from segue_worker.engines.warm_up import has_converged
 
 STEP_TOKENS = 512
 

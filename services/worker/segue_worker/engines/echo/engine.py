@@ -48,14 +48,14 @@ from segue_worker.read_cost import CostMeter, ReadCost
 from segue_worker.settings import WorkerSettings
 
 _DEFAULT_CONTEXT = 32_768
-_DEFAULT_CACHE_CONTEXTS = 4
+_DEFAULT_CACHE_CONTEXTS = 4  # By default, the KV cache holds this many sequences of the maximum length.
 _MIN_DEFAULT_PAGES = 8_192
 _VOCAB_SIZE = 262_144  # Large enough for the token ids of common tokenizers.
 
 
 @dataclass(slots=True)
 class _Lane(LaneView):
-    """A running job. The scheduler reads the inherited fields `lane`, `pending` and `admission_order`.
+    """A running job. The scheduler reads the inherited fields: `lane` (its index), `pending` and `admission_order`.
 
     Attributes:
         pending: Tokens to compute before the next one is generated: the rest of the prompt, or 1 during decode.
@@ -118,7 +118,7 @@ class EchoEngine(PagedEngine):
         return (PrefillCost(self._info.model.max_context, self._prefill_ms_per_token),)
 
     def decode_costs(self) -> Sequence[DecodeCost]:
-        return tuple(DecodeCost(lanes, self._decode_step_ms) for lanes in (1, self._info.lanes))
+        return tuple(DecodeCost(batch_size, self._decode_step_ms) for batch_size in (1, self._info.lanes))
 
     # --- PagedEngine hooks ---
 
@@ -152,7 +152,9 @@ class EchoEngine(PagedEngine):
     def _estimate_queue_ms(self, upcoming: Sequence[int], upcoming_steps: Sequence[int] = ()) -> float:
         """Add the time for all earlier prompts to the time until a lane is free.
 
-        `upcoming` and `upcoming_steps` are the prefill and output lengths of admitted jobs that the loop lacks so far.
+        Args:
+            upcoming: The prefill lengths of admitted jobs that have not been passed to `_enqueue` yet.
+            upcoming_steps: Their predicted output tokens, each of which takes a decode step.
         """
         lanes = self._lanes.values()
         prefill_tokens = sum(lane.pending for lane in lanes if not lane.generated)
@@ -189,17 +191,21 @@ class EchoEngine(PagedEngine):
                 await self._wakeup.wait()
                 continue
 
-            self._emit([self._fill_lane(index) for index in batch.newly_filled])
+            started = [self._start_next_job(index) for index in batch.newly_filled]
+            self._emit(started)
             self._emit(await self._step(batch))
 
     def _has_capacity(self, index: int) -> bool:
         """Return whether a lane's reservation covers its next token."""
         lane = self._lanes.get(index)
-        if lane is None:  # A waiting job is about to take this lane, and a reservation always covers the prompt.
+        if lane is None:
+            # A waiting job with a prompt of one token is about to take this lane, and `schedule` lists that token as a
+            # decode. A reservation always covers the prompt.
             return True
         return lane.computed < lane.job.pages.max_end
 
     def _end_aborted_jobs(self) -> None:
+        """End the cancelled jobs, or all jobs if the engine is closing."""
         jobs = [*(lane.job for lane in self._lanes.values()), *self._waiting]
         ended = [job.assignment for job in jobs if self._closing or job.assignment in self._aborted]
         self._aborted.clear()
@@ -207,7 +213,8 @@ class EchoEngine(PagedEngine):
         self._waiting = deque(job for job in self._waiting if job.assignment not in ended)
         self._emit([JobEnded(assignment, cancelled=True) for assignment in ended])
 
-    def _fill_lane(self, index: int) -> JobStarted:
+    def _start_next_job(self, index: int) -> JobStarted:
+        """Move the oldest waiting job into the free lane `index`."""
         job = self._waiting.popleft()
         start = job.pages.begin().start
         self._lanes[index] = _Lane(
@@ -222,6 +229,7 @@ class EchoEngine(PagedEngine):
         return JobStarted(job.assignment, start)
 
     async def _step(self, batch: Batch) -> list[EngineEvent]:
+        """Map the batch's pages, sleep in place of the forward pass, and advance its lanes."""
         tokens_by_lane = dict.fromkeys(batch.decodes, 1)
         # The batch was planned for whole prompts, before their cached prefixes were known.
         tokens_by_lane |= {index: min(tokens, self._lanes[index].pending) for index, tokens in batch.prefills}
@@ -229,10 +237,14 @@ class EchoEngine(PagedEngine):
             lane = self._lanes[index]
             lane.job.pages.prepare(lane.computed + tokens)
         await self._compute(tokens_by_lane)
-        return [event for index, tokens in tokens_by_lane.items() for event in self._advance(index, tokens)]
+
+        events: list[EngineEvent] = []
+        for index, tokens in tokens_by_lane.items():
+            events += self._advance(index, tokens)
+        return events
 
     async def _compute(self, tokens_by_lane: Mapping[int, int]) -> None:
-        """Take as long as a step that computes these numbers of tokens."""
+        """Sleep for the configured duration of a step that computes these numbers of tokens."""
         prefill_ms = 0.0
         decode_ms = 0.0  # It is charged once, however many lanes decode.
         for index, tokens in tokens_by_lane.items():
@@ -243,11 +255,11 @@ class EchoEngine(PagedEngine):
         await self._forward(prefill_ms + decode_ms)
 
     async def _forward(self, duration_ms: float) -> None:
-        """Stand in for the forward pass. Tests override this to run the engine step by step."""
+        """Sleep. This is a method so that tests can override it, and run the engine step by step."""
         await asyncio.sleep(duration_ms / 1e3)
 
     def _advance(self, index: int, tokens: int) -> list[EngineEvent]:
-        """Record a lane's computed tokens, and generate the next token if its prompt is complete."""
+        """Record a lane's progress, generate a token if its prompt is complete, and free the lane if the job ends."""
         lane = self._lanes[index]
         assignment = lane.job.assignment
         request = lane.job.request
@@ -266,7 +278,7 @@ class EchoEngine(PagedEngine):
         lane.generated += 1
 
         vocab = self._info.model.vocab_size
-        alternatives = request.sampling.logprobs - 1  # That count includes the chosen token, and is 0 for none.
+        alternatives = request.sampling.logprobs - 1  # `logprobs` counts the chosen token too, and is 0 for none.
         logprobs = (echo_logprobs(token, alternatives, vocab),) if request.sampling.logprobs else ()
         prompt_logprobs = NO_PROMPT_LOGPROBS
         if is_first_token and request.scores_prompt:

@@ -4,11 +4,14 @@
 layer group's tokens contiguously, whereas the KV cache has them scattered over pages. Both have the same tensors, a key
 and a value tensor for each layer, so one indexed copy moves them all. With pages 7 and 2:
 
+    page id                                          0   1   2   3   4   5   6   7   8
     KV cache   [tensors, pages, page_size, ...]    | . | . | B | . | . | . | . | A | . |
     object     [tensors, tokens, bytes per token]  | A | B |
 
+The unit of a copy is a segment. It is a page, or an equal part of each page if the range ends inside one.
+
 Copies run on other threads during forward passes. That is safe because a page has one writer at a time and computed
-tokens never change. An object takes a few calls that release the GIL, however many layers it has.
+tokens never change. Copying an object takes only a few calls, which release the GIL, however many layers it has.
 
 On a CPU each byte is copied once, by NumPy. PyTorch would start a second OpenMP thread pool, and two pools that spin on
 the same cores run ten times slower.
@@ -17,7 +20,7 @@ On CUDA the bytes move by DMA between the object, whose memory is pinned (page-l
 A kernel gathers the pages into that buffer or scatters them from it. Each direction has its own buffer and low-priority
 stream.
 
-`_CpuLink` and `CudaLink` implement these two cases. Their `read` copies from the KV cache, and their `write` into it.
+`_CpuBackend` and `CudaBackend` implement these two cases. A capture calls their `gather`, and a load their `scatter`.
 """
 
 from __future__ import annotations
@@ -50,13 +53,13 @@ CUDA_SCRATCH_BYTES = 128 << 20
 """GPU memory outside the KV cache that copies need, half for each direction."""
 
 _INITIAL_COST = ReadCost(latency_ms=0.1, bytes_per_ms=25_000_000)  # PCIe 4.
-_PROBE_BYTES = 4 << 20
+_PROBE_BYTES = 4 << 20  # The size of the copy that measures bandwidth at startup, unless a chunk is smaller.
 _MAX_LOAD_THREADS = 8  # More would only compete with decode for memory bandwidth.
 
 _HostTokens = npt.NDArray[np.uint8]
 """A layer group's contiguous `[tensors, tokens, bytes per token]` in host memory, as in a stored object."""
 _Segments = npt.NDArray[np.int64]
-"""The indices of the segments to copy, in token order. A segment is a page, or an equal part of one (`_segments`)."""
+"""The indices of the segments to copy, in token order."""
 
 
 class PageCopier:
@@ -69,14 +72,14 @@ class PageCopier:
     def __init__(self, kv: KVCache) -> None:
         self.meter = CostMeter(_INITIAL_COST)
         self._kv = kv
-        self._reader: _CpuLink | CudaLink
-        self._writer: _CpuLink | CudaLink
+        self._capture_backend: _CpuBackend | CudaBackend
+        self._load_backend: _CpuBackend | CudaBackend
         if kv.device.type == "cuda":
             torch.cuda.synchronize(kv.device)  # Other streams must not overtake the zeroing of the cache.
-            self._reader = CudaLink(kv, CUDA_SCRATCH_BYTES // 2)
-            self._writer = CudaLink(kv, CUDA_SCRATCH_BYTES // 2)
+            self._capture_backend = CudaBackend(kv, CUDA_SCRATCH_BYTES // 2)
+            self._load_backend = CudaBackend(kv, CUDA_SCRATCH_BYTES // 2)
         else:
-            self._reader = self._writer = _CpuLink(kv)
+            self._capture_backend = self._load_backend = _CpuBackend(kv)
         self._executor = ThreadPoolExecutor(
             min(_MAX_LOAD_THREADS, machine.usable_cores()), thread_name_prefix="transfer"
         )
@@ -89,7 +92,7 @@ class PageCopier:
         """
         if (source.start, source.end) != (target.metadata.start, target.metadata.end):
             raise ValueError(f"range [{source.start}, {source.end}) is not that of object {target.metadata.hash}")
-        self._reader.read(source.group, self._segments(source), _host_tokens(target))
+        self._capture_backend.gather(source.group, self._segments(source), _host_tokens(target))
 
     async def load(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
         """Copy each target's range from its object. If cancelled, wait for the object that is being copied.
@@ -111,8 +114,8 @@ class PageCopier:
                 end = view.metadata.end
                 if not start <= target.start < target.end <= end:
                     raise ValueError(f"range [{target.start}, {target.end}) does not fit an object of [{start}, {end})")
-                tokens = slice(target.start - start, target.end - start)
-                self._writer.write(target.group, self._segments(target), _host_tokens(view), tokens)
+                token_slice = slice(target.start - start, target.end - start)  # The part of the object to load.
+                self._load_backend.scatter(target.group, self._segments(target), _host_tokens(view), token_slice)
                 sample.bytes += view.group.stored_bytes(target.end - target.start)
 
     async def probe(self) -> None:
@@ -127,20 +130,21 @@ class PageCopier:
         if self._kv.device.type == "cuda":
             pin_host_memory(memory, self._kv.device)
 
-        # Small copies show the latency, and a large copy shows the bandwidth. Every page of a copy goes to page 0.
+        # Two small copies show the latency, and a large copy shows the bandwidth. Every page of a copy goes to page 0.
+        num_tensors = 2 * len(group.layers)  # A key and a value tensor for each layer.
         for pages in (1, 1, max_pages):
-            shape = (2 * len(group.layers), pages * page_size, group.tensor_bytes_per_token)
+            shape = (num_tensors, pages * page_size, group.tensor_bytes_per_token)
             zeros = np.frombuffer(memory, np.uint8, math.prod(shape)).reshape(shape)
             zeros.fill(0)
             with self.meter.reading() as sample:
-                self._writer.write(group.name, np.zeros(pages, np.int64), zeros, slice(0, pages * page_size))
+                self._load_backend.scatter(group.name, np.zeros(pages, np.int64), zeros, slice(0, pages * page_size))
                 sample.bytes = zeros.nbytes
 
     def close(self) -> None:
         """Wait for the current loads and drop the queued ones. No page is written afterwards."""
         self._executor.shutdown(cancel_futures=True)
 
-    def _segments(self, part: GroupPages) -> _Segments:
+    def _segments(self, group_pages: GroupPages) -> _Segments:
         """Describe a range as segments of equal size, which one indexed copy can move.
 
         Segments are whole pages, unless the range ends inside a page. For example, 48 tokens on pages 7 and 2, of 32
@@ -148,28 +152,30 @@ class PageCopier:
         14, 15 and 4.
         """
         page_size = self._kv.page_size
-        tokens = part.end - part.start
-        if part.start % page_size:
-            raise ValueError(f"range [{part.start}, {part.end}) does not fit pages of {page_size} tokens")
-        self._kv.check_range(part.group, part.pages, tokens)
+        start = group_pages.start
+        end = group_pages.end
+        num_tokens = end - start
+        if start % page_size:
+            raise ValueError(f"range [{start}, {end}) does not fit pages of {page_size} tokens")
+        self._kv.check_range(group_pages.group, group_pages.pages, num_tokens)
 
-        segment_tokens = math.gcd(page_size, tokens)
+        segment_tokens = math.gcd(page_size, num_tokens)
         segments_per_page = page_size // segment_tokens
-        segments = np.array(part.pages, np.int64)[:, None] * segments_per_page + np.arange(segments_per_page)
-        return segments.reshape(-1)[: tokens // segment_tokens]
+        segments = np.array(group_pages.pages, np.int64)[:, None] * segments_per_page + np.arange(segments_per_page)
+        return segments.reshape(-1)[: num_tokens // segment_tokens]
 
 
 def _host_tokens(view: ObjectView) -> _HostTokens:
     return view.kv_bytes().reshape(2 * len(view.group.layers), view.metadata.tokens, -1)
 
 
-class _CpuLink:
+class _CpuBackend:
     """Copies segments of a KV cache that is itself in host memory. Any number of threads may use it at once."""
 
     def __init__(self, kv: KVCache) -> None:
         self._arrays = {name: tensors.view(torch.uint8).numpy() for name, tensors in kv.groups.items()}
 
-    def read(self, group: str, segments: _Segments, host: _HostTokens) -> None:
+    def gather(self, group: str, segments: _Segments, host: _HostTokens) -> None:
         """Gather segments from the KV cache into all of `host`."""
         num_tensors = len(host)
         target = host.reshape(num_tensors, len(segments), -1)
@@ -178,10 +184,10 @@ class _CpuLink:
         # The ids are already checked, and the default mode would copy through a temporary array.
         cache.take(segments, axis=1, out=target, mode="clip")
 
-    def write(self, group: str, segments: _Segments, host: _HostTokens, tokens: slice) -> None:
-        """Scatter the `tokens` of `host` into segments of the KV cache."""
+    def scatter(self, group: str, segments: _Segments, host: _HostTokens, token_slice: slice) -> None:
+        """Scatter a slice of the tokens in `host` into segments of the KV cache."""
         num_tensors = len(host)
-        source = host[:, tokens].reshape(num_tensors, len(segments), -1)
+        source = host[:, token_slice].reshape(num_tensors, len(segments), -1)
         segment_bytes = source.shape[2]
         # This equals `cache[:, segments] = source`, but reads the source in order, which is a quarter faster. With 100
         # segments in each tensor, segment 7 is at the rows 7, 107, 207 and so on of `all_segments`.
@@ -204,7 +210,7 @@ class _TensorBatch(NamedTuple):
     pinned: Tensor
 
 
-class CudaLink:
+class CudaBackend:
     """Copies segments by DMA through `scratch_bytes` on the GPU, one object at a time. It allocates nothing later."""
 
     def __init__(self, kv: KVCache, scratch_bytes: int) -> None:
@@ -213,38 +219,39 @@ class CudaLink:
         # Priority 0 is the lowest. The step loop's stream has -1.
         self._stream = torch.cuda.Stream(kv.device, priority=0)  # type: ignore[no-untyped-call]
         self._scratch = torch.empty(scratch_bytes, dtype=torch.uint8, device=kv.device)
+        # The segment indices of one object. It has at most a chunk of tokens, and a segment has at least one token.
         self._index = torch.empty(CHUNK_TOKENS, dtype=torch.int64, device=kv.device)
 
-    def read(self, group: str, segments: _Segments, host: _HostTokens) -> None:
+    def gather(self, group: str, segments: _Segments, host: _HostTokens) -> None:
         """Gather segments from the KV cache into the scratch buffer, and download them into all of `host`."""
-        with self._copying(segments) as index:
+        with self._on_stream(segments) as index:
             for cache, scratch, pinned in self._tensor_batches(group, host):
                 gathered = scratch.view(cache.dtype).view(len(cache), len(segments), -1)
                 segment_elements = gathered.shape[2]
                 torch.index_select(cache.view(len(cache), -1, segment_elements), 1, index, out=gathered)
                 pinned.copy_(scratch, non_blocking=True)
 
-    def write(self, group: str, segments: _Segments, host: _HostTokens, tokens: slice) -> None:
-        """Upload `host` into the scratch buffer, and scatter its `tokens` into segments of the KV cache."""
-        with self._copying(segments) as index:
+    def scatter(self, group: str, segments: _Segments, host: _HostTokens, token_slice: slice) -> None:
+        """Upload `host` into the scratch buffer, and scatter a slice of its tokens into segments of the KV cache."""
+        with self._on_stream(segments) as index:
             for cache, scratch, pinned in self._tensor_batches(group, host):
                 # All tokens are uploaded, because PyTorch would copy a strided source on the host first.
                 scratch.copy_(pinned, non_blocking=True)
-                source = scratch.view(cache.dtype)[:, tokens].view(len(cache), len(segments), -1)
+                source = scratch.view(cache.dtype)[:, token_slice].view(len(cache), len(segments), -1)
                 segment_elements = source.shape[2]
                 cache.view(len(cache), -1, segment_elements).index_copy_(1, index, source)
 
     def _tensor_batches(self, group: str, host: _HostTokens) -> Iterator[_TensorBatch]:
         """Split a copy into batches of as many tensors as fit the scratch buffer."""
-        count = len(self._scratch) // host[0].nbytes
-        for first in range(0, len(host), count):
-            pinned = torch.from_numpy(host[first : first + count])
+        batch_size = len(self._scratch) // host[0].nbytes
+        for first in range(0, len(host), batch_size):
+            pinned = torch.from_numpy(host[first : first + batch_size])
             scratch = self._scratch[: pinned.nbytes].view(pinned.shape)
-            yield _TensorBatch(self._kv.groups[group][first : first + count], scratch, pinned)
+            yield _TensorBatch(self._kv.groups[group][first : first + batch_size], scratch, pinned)
 
     @contextmanager
-    def _copying(self, segments: _Segments) -> Iterator[Tensor]:
-        """Switch to this link's stream, and yield `segments` as an int64 tensor on the GPU.
+    def _on_stream(self, segments: _Segments) -> Iterator[Tensor]:
+        """Switch to this backend's stream, and yield `segments` as an int64 tensor on the GPU.
 
         On exit this waits for the stream, even after an error, so that no copy outlives its buffers.
         """
@@ -259,7 +266,7 @@ class CudaLink:
 def pin_host_memory(memory: mmap.mmap, device: torch.device) -> None:
     """Commit and page-lock a mapping until it is garbage collected, so that a GPU can reach it by DMA.
 
-    If the driver refuses, this only warns. CUDA then copies through a buffer of its own, in the same order.
+    If the driver refuses, this only warns. Copies still work, but CUDA passes them through a buffer of its own.
     """
     address = np.frombuffer(memory, np.uint8).ctypes.data
     runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]

@@ -18,7 +18,6 @@ from segue.continuation.objects import ObjectView
 from segue.protocol.messages import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import EngineEvent, EngineInfo, EngineStats, JobEnded, RangeCompleted
-from segue_worker.engines.costs import WARMUP_NEW_TOKENS, measure_steps
 from segue_worker.engines.native.attention.kv_cache import KVCache
 from segue_worker.engines.native.copies import PageCopier, pin_host_memory
 from segue_worker.engines.native.device import explain_cuda_errors
@@ -27,6 +26,7 @@ from segue_worker.engines.native.runtime.loop import DeviceLoop
 from segue_worker.engines.paged.engine import PagedEngine, map_host_memory
 from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.scheduler import BatchLimits
+from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS, measure_steps
 from segue_worker.paging.tables import GroupPages
 from segue_worker.read_cost import CostMeter
 
@@ -142,7 +142,7 @@ class NativeEngine(PagedEngine):
                 if isinstance(event, RangeCompleted):
                     self.settle_checkpoint(event.range, durable=False)
                 elif isinstance(event, JobEnded):
-                    self._discard(event.assignment)
+                    self._release_without_caching(event.assignment)
                     ended.put_nowait(event)
 
         # Divert the events to `collect`. After an error the sink is deliberately not restored: startup is aborted, and

@@ -18,6 +18,9 @@ An assignment is in one of these states between `reserve` and `release`:
     follower     it is submitted, and waits for another request's prefix        `_coalescer`
     enqueued     the step loop has it, until `JobEnded`                         the subclass
 
+A follower shares a prefix that an earlier request, its leader, is about to compute or restore. It waits for the leader,
+so that the prefix is computed only once.
+
 Everything runs on the event loop, except `capture` and `_emit`.
 """
 
@@ -100,16 +103,17 @@ class PagedEngine(Engine):
     def __init__(self, info: EngineInfo, num_pages: Mapping[str, int]) -> None:
         self._info = info
         self._event_loop = asyncio.get_running_loop()
-        self._prefilled_tokens = 0
-        # With a sliding window, the pool allows one capture of a sequence at a time, because a reservation has spare
-        # pages for only one chunk that a capture holds outside the window. Without a window, the locks do nothing.
+        self._prefilled_tokens = 0  # Prompt tokens computed by all finished prefills, for `stats`.
+        # A capture pins its chunk's pages, so a sequence cannot reuse them when they leave its sliding window. A
+        # reservation includes extra pages for only one such chunk, so the captures of a sequence must run one at a
+        # time. Without a window, the locks do nothing.
         has_window = any(group.window for group in info.layout.groups)
         self._capture_locks: list[AbstractContextManager[object]] = [
             threading.Lock() if has_window else nullcontext() for _ in range(_CAPTURE_LOCKS)
         ]
-        self._copies: set[PendingCall] = set()  # The loads and captures under way, for the watchdog.
+        self._copies: set[PendingCall] = set()  # Loads and captures under way. The watchdog checks them for hangs.
 
-        self._reload_cost = ReloadCost(info.layout)
+        self._reload_cost = ReloadCost(info.layout)  # The pool first evicts prefixes that are cheap to get back.
         self.pool = PagePool(
             # The pool writes full attention as a window of 0.
             [GroupSpec(group.name, group.window or 0, num_pages[group.name]) for group in info.layout.groups],
@@ -125,8 +129,13 @@ class PagedEngine(Engine):
         self._restoring: set[AssignmentId] = set()
         # For each planned restore: the destination pages, by chunk hash.
         self._load_targets: dict[AssignmentId, dict[str, ChunkPages]] = {}
+        # The coalescer keeps these two collections and sees their later changes, so they must never be reassigned.
         self._coalescer = PrefillCoalescer(
-            self.pool, self._unsubmitted.keys(), self._restoring, self._start_job, self._estimate_queue_ms
+            self.pool,
+            unsubmitted=self._unsubmitted.keys(),
+            restoring=self._restoring,
+            start_job=self._start_job,
+            estimate_ms=self._estimate_queue_ms,
         )
 
     # --- Supplied by subclasses ---
@@ -198,8 +207,13 @@ class PagedEngine(Engine):
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
     ) -> Reservation:
+        """Reserve pages, reusing the prompt's cached prefix and planning to restore the stored chunks in `chain`.
+
+        `shared_tokens` is ignored. Only vLLM's sparse layer groups need it.
+        """
         fingerprint = self._info.model.fingerprint
         salt = request.tenant_salt
+        # Requests share pages only within a namespace, which stands for one variant and one tenant.
         namespace = Namespace(fingerprint, root(fingerprint, salt, NATIVE_CHUNKING), owner(salt))
         allocation = AllocationRequest(
             namespace,
@@ -222,10 +236,10 @@ class PagedEngine(Engine):
             self._restoring.add(assignment)
             expected_cached_tokens = reserved.chunks_to_restore[-1].chunk.end
         else:
-            # This is the prefix that an earlier request is about to compute, if any. Asking also registers this request
-            # with the earlier one, which then tries to keep that prefix's sliding-window pages.
-            pending = self.pool.follow_leader(assignment)
-            expected_cached_tokens = pending.end if pending else reserved.cached_tokens
+            # This registers the request with its leader, if it has one. The leader then tries to keep the shared
+            # prefix's pages when they leave its sliding window.
+            leader_prefix = self.pool.follow_leader(assignment)
+            expected_cached_tokens = leader_prefix.end if leader_prefix else reserved.cached_tokens
         self._unsubmitted[assignment] = len(request.tokens) - expected_cached_tokens
         return Reservation(reserved.cached_tokens, reserved.chunks_to_restore, reserved.chunk_hashes)
 
@@ -262,12 +276,13 @@ class PagedEngine(Engine):
         self._coalescer.start_ready_jobs()
         return assignments
 
-    def _discard(self, assignment: AssignmentId) -> None:
-        """Release an ended job without caching what it computed."""
+    def _release_without_caching(self, assignment: AssignmentId) -> None:
+        """Take the place of `release` for a subclass's warm-up jobs, whose KV cache is neither kept nor stored."""
         del self._jobs[assignment]
         self.pool.discard(assignment, time.monotonic())
 
     def _start_job(self, job: Job) -> None:
+        """Pass a job from the coalescer to the step loop, or end it with an error if the loop refuses it."""
         try:
             self._enqueue(job)
         except Exception as error:
@@ -292,6 +307,7 @@ class PagedEngine(Engine):
             if isinstance(event, PrefillFinished):
                 self._prefilled_tokens += event.computed_tokens
             if isinstance(event, PrefillProgress | PrefillFinished | TokensGenerated):
+                # A prefill event brings no new tokens, but the prompt tokens that it reports can complete chunks too.
                 new_tokens = event.tokens if isinstance(event, TokensGenerated) else ()
                 completed = self.pool.append_tokens(event.assignment, new_tokens)
                 batch += [RangeCompleted(event.assignment, token_range) for token_range in completed]
@@ -328,7 +344,8 @@ class PagedEngine(Engine):
     def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
         with self._capture_locks[token_range.sequence_id % _CAPTURE_LOCKS]:
             capture = self.pool.begin_capture(token_range)
-            if capture is None:  # The range has been evicted, superseded or settled.
+            if capture is None:
+                # The range was evicted, was already stored or dropped, or a longer one with its start has replaced it.
                 return None
             sources = [pages for pages in capture.groups if pages.group in targets]
             try:
@@ -340,9 +357,11 @@ class PagedEngine(Engine):
         return [pages.group for pages in sources]
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
+        """Record that the checkpointer has stored (`durable`) or dropped a range."""
         self.pool.settle_checkpoint(token_range, durable=durable)
 
     def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
+        """Return a sequence's chunks up to `failed` for another checkpoint, because a parent of it was not stored."""
         return self.pool.backfill(failed, skip)
 
     # --- Observation ---

@@ -6,22 +6,23 @@ answer is therefore requested without its grammar, and the worker checks each to
 of allowed next tokens, see `engines/grammar.py`) before it emits the token:
 
     earlier output   {"name": "Ad
-    request 1        a Lovelace", "born          The schema has no such key, so `born` is forbidden. The request ends.
-    no request       age                         The grammar allows only this token.
-    request 2        ": 36}                      The first token is restricted to the mask, and the others are checked.
+    request 1        a Lovelace", "born     The schema has no such key. The token `born` is dropped, ending the request.
+    no request       age                    The grammar allows only this token.
+    request 2        ": 36}                 The first token is restricted to the mask, and the others are checked.
 
 If the most likely token is allowed, it is also the most likely allowed token. So a greedy answer is the same as under
 the server's grammar, and so is a sampled answer whose random numbers depend only on the position.
 
-A resumed presence penalty needs a similar check. A token that first appears in the current request is not penalized
-yet, so the request ends when that token is drawn a second time (see `penalties.py`).
+The presence and frequency penalties of earlier output are sent as a logit bias, and the server's own presence penalty
+is turned off (`penalties.py`). A token that first appears in the current request thus lacks its presence penalty. That
+matters only if it is drawn a second time, so the worker checks for such a repeat, and then starts a new request too.
 
-The job is a `GenerationRequest`, but in the prose here a request always means an HTTP request. The job is `resumed` if
-its tokens end with earlier output. The startup probes have found the server's `Capabilities`:
+In this file, a request is always an HTTP request, and a `GenerationRequest` is called a job. A job is `resumed` if its
+tokens end with earlier output. The startup probes have found the server's `Capabilities`:
 
     follows_grammars    It enforces a grammar from the first token.
     draws_by_position   With a seed, a token's random numbers depend only on its position, even in another request.
-    takes_logit_bias    It accepts a logit bias, which is how the penalties of earlier output are sent.
+    takes_logit_bias    It accepts a logit bias.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from llguidance import LLTokenizer
 
@@ -74,19 +76,34 @@ class Server:
     grammar_threads: ThreadPoolExecutor
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class _Completion:
     """One HTTP request for the rest of an answer.
 
     Attributes:
-        remainder: The job, with the output so far appended to its tokens.
+        remainder: The job, with the output so far appended to its tokens. So it is `resumed` once the answer has any
+            output, whether from an earlier attempt or an earlier request.
         body: The JSON to send.
-        repeats: The check for a missing presence penalty, if the request needs it.
+        repeat_finder: Finds a token that was drawn again without its presence penalty, if that can happen.
     """
 
     remainder: GenerationRequest
     body: Json
-    repeats: RepeatFinder | None
+    repeat_finder: RepeatFinder | None
+
+
+class _CheckResult(NamedTuple):
+    """The outcome of checking one event's tokens.
+
+    Attributes:
+        kept: How many of the tokens, from the first on, become output.
+        found_forbidden: Whether the grammar forbids the token after those.
+        found_repeat: Whether a token was drawn again without its presence penalty.
+    """
+
+    kept: int
+    found_forbidden: bool
+    found_repeat: bool
 
 
 class Answer:
@@ -94,14 +111,14 @@ class Answer:
 
     Args:
         server: The server that generates it.
-        request: The job. Its tokens may end with the output of earlier attempts.
+        job: The prompt and sampling parameters. Its tokens may end with the output of earlier attempts.
         rank: The data-parallel rank that gets all its requests, or None if the server has only one.
         salt_suffix: Appended to the tenant's cache salt. A purge changes it, so that older prefixes no longer match.
         stream_interval: The tokens that the server may collect in one event, after the first token.
 
     Attributes:
         output: The tokens that have been emitted.
-        requests: The number of requests that have been sent.
+        requests_sent: The number of requests that have been sent.
         requested_at: When the latest request was sent, in seconds of `time.monotonic`.
         cached_tokens: The server's prefix cache hits for the first request, once reported. The hits of later requests
             are ignored, because the first request has computed those tokens.
@@ -112,17 +129,17 @@ class Answer:
     """
 
     def __init__(
-        self, server: Server, request: GenerationRequest, rank: int | None, salt_suffix: str, stream_interval: int
+        self, server: Server, job: GenerationRequest, rank: int | None, salt_suffix: str, stream_interval: int
     ) -> None:
         self.output: list[int] = []
-        self.requests = 0
+        self.requests_sent = 0
         self.requested_at = 0.0
         self.cached_tokens: int | None = None
         self.is_delayed = False
         self.cancelled = False
 
         self._server = server
-        self._request = request
+        self._job = job
         self._rank = rank
         self._salt_suffix = salt_suffix
         self._stream_interval = stream_interval
@@ -132,7 +149,7 @@ class Answer:
         self._server_follows_grammar = server.capabilities.follows_grammars
         # Whether the last request ended at a forbidden token, which has not been replaced yet.
         self._is_at_forbidden_token = False
-        self._finish_reason = FinishReason.UNSPECIFIED  # This value is falsy, and means that the answer goes on.
+        self._finish_reason: FinishReason | None = None  # None until the answer ends, which `_emit` usually detects.
 
     async def generate(self, on_tokens: Callable[[CompletionEvent], None]) -> FinishReason:
         """Generate the answer. `on_tokens` is called with the tokens that have just been added to `output`.
@@ -148,9 +165,9 @@ class Answer:
             ServerError: If the server fails a request.
         """
         self._on_tokens = on_tokens
-        if self._request.sampling.grammar:
+        if self._job.sampling.grammar:
             self._start_grammar()
-        while not self._finish_reason:
+        while self._finish_reason is None:
             forced = await self._forced_token()
             if forced is not None:
                 await self._advance_grammar((forced,))
@@ -164,22 +181,22 @@ class Answer:
 
     def _start_grammar(self) -> None:
         server = self._server
-        request = self._request
-        validate_grammar(request, server.grammar_tokenizer)
+        job = self._job
+        validate_grammar(job, server.grammar_tokenizer)
         assert server.grammar_tokenizer is not None
 
         # A new answer with structured output or a forced tool call needs the server's own grammar. The ingress marks
         # such jobs as non-preemptible. A grammar that only checks the arguments of optional tool calls (strict tools)
         # is not marked, and can run with the worker's checks alone.
-        needs_server_grammar = request.non_preemptible and not request.resumed
+        needs_server_grammar = job.non_preemptible and not job.resumed
         if needs_server_grammar and not self._server_follows_grammar:
             raise InvalidJobError(_GRAMMAR_IGNORED)
-        self._grammar = Grammar(request, server.grammar_tokenizer, server.vocab, server.grammar_threads)
+        self._grammar = Grammar(job, server.grammar_tokenizer, server.vocab, server.grammar_threads)
 
     async def _forced_token(self) -> int | None:
         """Return the next token if the grammar leaves no choice, and nothing else is needed from the server."""
         # The server must produce the first token, which marks the end of the prefill, and any token with logprobs.
-        needs_server = not self.output or self._request.sampling.logprobs
+        needs_server = not self.output or self._job.sampling.logprobs
         if self._grammar is None or needs_server:
             return None
         return only_token(await asyncio.wrap_future(self._grammar.mask))
@@ -192,45 +209,41 @@ class Answer:
         if self._grammar is None or not self._server_follows_grammar:
             # The server samples freely. If there is a grammar, only the worker's checks enforce it.
             completion.body.pop("structured_outputs", None)
-            await self._receive(completion)
+            await self._run_request(completion)
         elif completion.remainder.resumed:  # There is output from an earlier attempt or an earlier request.
             # In the middle of an answer, the server can be restricted only for its first token.
             output_length = len(self.output)
-            await self._restrict(completion, restrict_first_token)
-            await self._receive(completion)
+            await self._run_request(await self._restricted(completion, restrict_first_token))
             # If nothing was emitted, the first token was forbidden, so the server has ignored the mask.
             self._server_follows_grammar = len(self.output) > output_length
         else:
             # A new answer runs under the server's own grammar. It ends early only if the server ignores that grammar,
             # as a reasoning parser can for prompts that the probes did not cover.
-            await self._receive(completion, server_has_grammar=True)
-            if not self._finish_reason:
+            await self._run_request(completion, body_has_grammar=True)
+            if self._finish_reason is None:  # The request ended early, at a forbidden token.
                 self._server_follows_grammar = False
                 # Advancing by no tokens only computes the current mask, which the checks so far have not needed.
                 self._grammar.advance()
 
     async def _request_one_token(self) -> None:
         """Replace a forbidden token on a server that does not follow grammars."""
-        completion = self._next_completion()
-        await self._restrict(completion, restrict_to_one_token)
-        await self._receive(completion)
-        if self._is_at_forbidden_token:
+        completion = await self._restricted(self._next_completion(), restrict_to_one_token)
+        await self._run_request(completion)
+        if self._is_at_forbidden_token:  # The replacement was forbidden too.
             raise InvalidJobError(_GRAMMAR_IGNORED)
 
     def _next_completion(self) -> _Completion:
         """Build the request that continues after the output so far."""
         capabilities = self._server.capabilities
-        request = self._request
-        remainder = replace(
-            request, tokens=request.tokens + self.output, max_new_tokens=request.max_new_tokens - len(self.output)
-        )
+        job = self._job
+        remainder = replace(job, tokens=job.tokens + self.output, max_new_tokens=job.max_new_tokens - len(self.output))
 
         sampling = remainder.sampling
-        repeats = None
+        repeat_finder = None
         if capabilities.takes_logit_bias and can_carry_penalties(remainder):
             sampling = carry_penalties(remainder)
             if remainder.sampling.presence_penalty:
-                repeats = RepeatFinder(remainder, sampling)
+                repeat_finder = RepeatFinder(remainder, sampling)
 
         # Unless it draws by position, a server restarts a seed's random numbers with each request. A resumed answer
         # would then repeat the numbers of its beginning, so it is sent without a seed.
@@ -241,45 +254,53 @@ class Answer:
 
         # If a check can end the request at any token, the later tokens of the same event would be wasted work.
         is_resumed_grammar = self._grammar is not None and remainder.resumed
-        may_end_early = is_resumed_grammar or repeats is not None
+        may_end_early = is_resumed_grammar or repeat_finder is not None
         if self._stream_interval > 1 and not may_end_early:
             body["stream_interval"] = self._stream_interval
-        return _Completion(remainder, body, repeats)
+        return _Completion(remainder, body, repeat_finder)
 
-    async def _restrict(self, completion: _Completion, restrict: Callable[..., Json]) -> None:
-        """Apply the grammar's mask to a request's body. Listing a large mask takes too long for the event loop."""
+    async def _restricted(self, completion: _Completion, restrict: Callable[..., Json]) -> _Completion:
+        """Return the request with `restrict(body, mask)` as its body, for the grammar's current mask.
+
+        `restrict` runs on a thread, because listing the tokens of a large mask takes too long for the event loop.
+        """
         assert self._grammar is not None
         mask = unpack(await asyncio.wrap_future(self._grammar.mask), self._server.vocab)
         restricted = self._server.grammar_threads.submit(restrict, completion.body, mask)
-        completion.body = await asyncio.wrap_future(restricted)
+        return replace(completion, body=await asyncio.wrap_future(restricted))
 
-    async def _receive(self, completion: _Completion, *, server_has_grammar: bool = False) -> None:
+    async def _run_request(self, completion: _Completion, *, body_has_grammar: bool = False) -> None:
         """Send one request and emit its tokens. Returning early closes the connection, which aborts the request.
 
-        `server_has_grammar` says that the body has the job's whole grammar, and not just a mask for the first token.
+        Afterwards, `_finish_reason` is set if the answer is complete, and `_is_at_forbidden_token` says whether the
+        grammar has ended the request.
+
+        `body_has_grammar` says that the body has the job's whole grammar, and not just a mask for the first token.
         """
-        self.requests += 1
+        self.requests_sent += 1
         self.requested_at = time.monotonic()
-        self.is_delayed = True
+        self.is_delayed = True  # The request may wait in the server's queue.
         max_tokens = completion.body["max_tokens"]
         received = 0
-        final = CompletionEvent()  # The event with the finish reason, once it has arrived.
+        final: CompletionEvent | None = None  # The event with the finish reason, once it has arrived.
 
         async with aclosing(self._server.client.complete(completion.body, self._rank)) as stream:
             async for data in stream:
                 if self.cancelled:
                     raise asyncio.CancelledError
                 event = read_event(data, completion.remainder, self._server.vocab, may_echo_prompt=received == 0)
-                if event.cached_tokens is not None and self.requests == 1:
+                if event.cached_tokens is not None and self.requests_sent == 1:
                     self.cached_tokens = event.cached_tokens
                 received += len(event.tokens)
-                if received > max_tokens or (event.tokens and final.finish_reason):
+                if received > max_tokens or (event.tokens and final is not None):
                     raise ServerError("the vLLM server generated more tokens than were requested")
 
                 if event.tokens:
-                    self.is_delayed = True
-                    kept = await self._check(event.tokens, completion.repeats, server_has_grammar)
-                    if kept is not None:  # A check has failed. The caller continues with a new request.
+                    self.is_delayed = True  # The check may wait for the grammar threads.
+                    check = await self._check_and_consume(event.tokens, completion.repeat_finder, body_has_grammar)
+                    self._is_at_forbidden_token = check.found_forbidden
+                    if check.found_forbidden or check.found_repeat:  # `generate` continues with a new request.
+                        kept = check.kept
                         self._emit(replace(event, tokens=event.tokens[:kept], logprobs=event.logprobs[:kept]))
                         return
                     self.is_delayed = False
@@ -291,48 +312,41 @@ class Answer:
                 else:
                     self._emit(event)
 
-        if not final.finish_reason or not received:
+        if final is None or not received:
             raise ServerError("the vLLM server's stream ended without an answer")
         self._emit(final)
 
         # A request for a single token ends with "length" too, but the answer goes on.
         is_partial_request = max_tokens < completion.remainder.max_new_tokens
         answer_continues = is_partial_request and final.finish_reason is FinishReason.LENGTH
-        if not self._finish_reason and not answer_continues:
+        if self._finish_reason is None and not answer_continues:
             self._finish_reason = final.finish_reason
 
     # --- Checks ---
 
-    async def _check(self, tokens: Sequence[int], repeats: RepeatFinder | None, server_has_grammar: bool) -> int | None:
-        """Check an event's tokens for a missing presence penalty, and against the grammar.
-
-        This also advances the grammar past the tokens to keep, and sets `_is_at_forbidden_token`.
-
-        Returns:
-            None if the request can go on. Otherwise, the number of tokens to keep before it ends.
-        """
-        repeat_index = repeats.find(tokens) if repeats else None
+    async def _check_and_consume(
+        self, tokens: Sequence[int], repeat_finder: RepeatFinder | None, body_has_grammar: bool
+    ) -> _CheckResult:
+        """Check an event's tokens for repeats and against the grammar, and advance the grammar past those to keep."""
+        repeat_index = repeat_finder.find(tokens) if repeat_finder else None
         if repeat_index is not None:
             # The token at this index was drawn without its presence penalty. There are two cases:
             # - The next request will use the same random numbers. Drop the token, so that its position is drawn again
             #   with the penalty.
             # - It will use new random numbers. Keep the token, because having to win two independent draws would make
             #   it far too rare.
-            is_draw_repeatable = self._server.capabilities.draws_by_position or not self._request.sampling.temperature
+            is_draw_repeatable = self._server.capabilities.draws_by_position or not self._job.sampling.temperature
             tokens = tokens[: repeat_index if is_draw_repeatable else repeat_index + 1]
 
         if self._grammar is None:
             allowed = len(tokens)
-        elif server_has_grammar:
+        elif body_has_grammar:
             # This check is cheaper than masks, and accepts however the server tokenizes text that the grammar forces.
             allowed = await asyncio.wrap_future(self._grammar.consume_allowed(tokens))
         else:
             allowed = await self._advance_grammar(tokens)
 
-        self._is_at_forbidden_token = allowed < len(tokens)
-        if self._is_at_forbidden_token or repeat_index is not None:
-            return allowed
-        return None
+        return _CheckResult(kept=allowed, found_forbidden=allowed < len(tokens), found_repeat=repeat_index is not None)
 
     async def _advance_grammar(self, tokens: Sequence[int]) -> int:
         """Advance the grammar up to the first token that its mask forbids, and return the number of allowed tokens."""
@@ -340,17 +354,17 @@ class Answer:
         for index, token in enumerate(tokens):
             if not allows(await asyncio.wrap_future(self._grammar.mask), token):
                 return index
-            if token not in self._request.stop_token_ids:
+            if token not in self._job.stop_token_ids:
                 self._grammar.advance(token)
         return len(tokens)
 
     def _emit(self, event: CompletionEvent) -> None:
-        """Add checked tokens to the output, note whether they end the answer, and pass them on."""
+        """Add checked tokens to `output`, set `_finish_reason` if they end the answer, and pass them on."""
         if not event.tokens:
             return
         self.output += event.tokens
-        if event.tokens[-1] in self._request.stop_token_ids:
+        if event.tokens[-1] in self._job.stop_token_ids:
             self._finish_reason = FinishReason.STOP
-        elif len(self.output) == self._request.max_new_tokens:
+        elif len(self.output) == self._job.max_new_tokens:
             self._finish_reason = FinishReason.LENGTH
         self._on_tokens(event)

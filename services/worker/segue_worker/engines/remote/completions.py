@@ -11,8 +11,19 @@ A resumed job's earlier output can only be sent as part of the prompt. The featu
     grammar                           The server would start it anew, so it is left out. `answer.py` checks each token,
                                       and uses the `restrict_*` functions here to replace a forbidden token.
 
-A job is a `GenerationRequest`. Its `tokens` are the prompt, followed from index `output_start` on by the earlier output
-if it is `resumed`. It `scores_prompt` if it must report the prompt's logprobs.
+In this file, a request is an HTTP request, and a `GenerationRequest` is called a job. Its `tokens` are the prompt,
+followed from index `output_start` on by the earlier output if it is `resumed`. It `scores_prompt` if it must report the
+prompt's logprobs.
+
+A stream has events like these, of which only the fields that are read are shown:
+
+    {"choices": [{"token_ids": [42], "finish_reason": null}]}
+    {"choices": [{"token_ids": [7, 9], "finish_reason": "length"}]}
+    {"choices": [], "usage": {"prompt_tokens_details": {"cached_tokens": 256}}}
+
+If logprobs were requested, a choice also has three lists with one entry per token. They name tokens by their ids:
+
+    "logprobs": {"tokens": ["token_id:42"], "token_logprobs": [-0.5], "top_logprobs": [{"token_id:42": -0.5}]}
 """
 
 from __future__ import annotations
@@ -36,6 +47,7 @@ Json = dict[str, Any]
 
 _MAX_BIAS = 100.0  # vLLM's API clamps to this, and JSON has no infinity.
 _MAX_ALLOWED_IDS = 1_024  # A longer `allowed_token_ids` raises an error inside vLLM's V2 model runner.
+# An event's finish reason is null until the request ends.
 _FINISH_REASONS = {None: FinishReason.UNSPECIFIED, "stop": FinishReason.STOP, "length": FinishReason.LENGTH}
 
 
@@ -69,51 +81,52 @@ def cache_salt(tenant_salt: str) -> str:
     return hmac.new(tenant_salt.encode(), b"segue remote cache salt", "sha256").hexdigest()
 
 
-def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Json:
+def request_body(job: GenerationRequest, vocab: int, *, seeded: bool) -> Json:
     """Return the body of a job's request, without the model's name.
 
     Args:
-        request: The job.
+        job: The prompt and sampling parameters.
         vocab: The size of the model's vocabulary.
         seeded: Whether to send the seed.
 
     Raises:
         InvalidJobError: If no server could run the job.
     """
-    _validate(request, vocab)
-    sampling = request.sampling
-    earlier_tokens = len(request.tokens) - request.output_start
+    _validate(job, vocab)
+    sampling = job.sampling
+    earlier_tokens = len(job.tokens) - job.output_start
     remaining_min_tokens = max(0, sampling.min_tokens - earlier_tokens)
-    stop_token_ids = [token for token in request.stop_token_ids if token < vocab]
+    stop_token_ids = [token for token in job.stop_token_ids if token < vocab]
     body: Json = {
-        "prompt": request.tokens.tolist(),
-        "max_tokens": request.max_new_tokens,
-        "min_tokens": min(remaining_min_tokens, request.max_new_tokens),
+        "prompt": job.tokens.tolist(),
+        "max_tokens": job.max_new_tokens,
+        "min_tokens": min(remaining_min_tokens, job.max_new_tokens),
         **distribution_parameters(sampling, vocab),
         "stop_token_ids": stop_token_ids,
         "ignore_eos": True,
-        "cache_salt": cache_salt(request.tenant_salt),
+        "cache_salt": cache_salt(job.tenant_salt),
         "return_token_ids": True,
         "stream": True,
         "stream_options": {"include_usage": True},
     }
     if seeded:
-        body["seed"] = choice_seed(request)
+        body["seed"] = choice_seed(job)  # Each of a client's `n` choices gets its own seed.
     if sampling.logit_bias:
         body["logit_bias"] = clamped_bias(sampling, _MAX_BIAS)
-    if sampling.grammar and not request.resumed:
+    if sampling.grammar and not job.resumed:
         body["structured_outputs"] = {"grammar": to_lark(sampling.grammar, stop_token_ids)}
 
     # Segue counts the chosen token among a position's logprobs, and vLLM counts only the alternatives. So Segue's 0
     # means no logprobs, and its 1 is vLLM's 0.
-    logprobs_per_token = max(sampling.logprobs, sampling.prompt_logprobs if request.scores_prompt else 0)
+    logprobs_per_token = max(sampling.logprobs, sampling.prompt_logprobs if job.scores_prompt else 0)
     if logprobs_per_token:
         body["logprobs"] = logprobs_per_token - 1
         # A stream has the prompt's logprobs only with `echo`, and then with as many alternatives as the output's.
-        body["echo"] = request.scores_prompt
-        # With `return_token_ids`, vLLM 0.36 echoes nothing. The ids are then read from the logprobs' token names.
+        body["echo"] = job.scores_prompt
+        # vLLM 0.36 echoes nothing if `return_token_ids` is on. A job that needs the echo therefore turns it off, and
+        # its token ids are read from the names in the logprobs.
         body["return_tokens_as_token_ids"] = True
-        body["return_token_ids"] = not request.scores_prompt
+        body["return_token_ids"] = not job.scores_prompt
     return body
 
 
@@ -122,7 +135,7 @@ def restrict_first_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
 
     `mask` is bool `[vocab]`. It is sent as a grammar, so the server must follow grammars.
     """
-    allowed, min_tokens = _allowed_tokens(body, mask)
+    allowed, min_tokens = _first_token_restriction(body, mask)
     grammar = mask_grammar(allowed, len(mask), body["stop_token_ids"])
     return body | {"min_tokens": min_tokens, "structured_outputs": {"grammar": grammar}}
 
@@ -130,9 +143,11 @@ def restrict_first_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
 def restrict_to_one_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
     """Return the body of a request for the next token alone, which the server must draw from `mask`.
 
-    `mask` is bool `[vocab]`. Unless it allows over 1,024 tokens, this works on a server that does not follow grammars.
+    `mask` is bool `[vocab]`. This is the fallback for a server that does not follow grammars. It sends
+    `allowed_token_ids`, which would restrict every token of a longer request. A mask of over 1,024 tokens is still sent
+    as a grammar.
     """
-    allowed = _allowed_tokens(body, mask).allowed
+    allowed = _first_token_restriction(body, mask).allowed
     if allowed.size <= _MAX_ALLOWED_IDS:
         body = body | {"allowed_token_ids": allowed.tolist()}
         body.pop("structured_outputs", None)
@@ -141,7 +156,7 @@ def restrict_to_one_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
     return body | {"max_tokens": 1, "min_tokens": 0}
 
 
-def _allowed_tokens(body: Json, mask: npt.NDArray[np.bool_]) -> _Restriction:
+def _first_token_restriction(body: Json, mask: npt.NDArray[np.bool_]) -> _Restriction:
     """Combine a mask with `min_tokens`, which forbids stop tokens unless the mask allows nothing else."""
     allowed = np.flatnonzero(mask)
     if body["min_tokens"]:
@@ -152,13 +167,13 @@ def _allowed_tokens(body: Json, mask: npt.NDArray[np.bool_]) -> _Restriction:
 
 
 def read_event(
-    event: Mapping[str, Any], request: GenerationRequest, vocab: int, *, may_echo_prompt: bool
+    event: Mapping[str, Any], job: GenerationRequest, vocab: int, *, may_echo_prompt: bool
 ) -> CompletionEvent:
     """Convert one event of a job's stream.
 
     Args:
         event: The event's JSON object.
-        request: The job, as it was passed to `request_body`.
+        job: The job that was passed to `request_body`.
         vocab: The size of the model's vocabulary.
         may_echo_prompt: True until an event of the stream has had tokens. If the job `scores_prompt`, the first event
             with tokens starts with the prompt's. For other jobs the value is ignored.
@@ -168,9 +183,9 @@ def read_event(
     """
     try:
         if not event["choices"]:
-            return _read_usage(event["usage"], request)
+            return _read_usage(event["usage"], job)
         (choice,) = event["choices"]
-        result = _read_choice(choice, request, may_echo_prompt=may_echo_prompt)
+        result = _read_choice(choice, job, may_echo_prompt=may_echo_prompt)
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
         raise ServerError(f"the server's answer is not in vLLM's format ({type(error).__name__})") from None
 
@@ -183,37 +198,37 @@ def read_event(
     return result
 
 
-def _read_usage(usage: Mapping[str, Any], request: GenerationRequest) -> CompletionEvent:
+def _read_usage(usage: Mapping[str, Any], job: GenerationRequest) -> CompletionEvent:
     details = usage.get("prompt_tokens_details") or {}
     cached_tokens = details.get("cached_tokens")
     if cached_tokens is None:
         return CompletionEvent()
-    max_cached_tokens = len(request.tokens) - 1  # The last token is always computed.
+    max_cached_tokens = len(job.tokens) - 1  # The last token is always computed.
     return CompletionEvent(cached_tokens=min(max(int(cached_tokens), 0), max_cached_tokens))
 
 
-def _read_choice(choice: Mapping[str, Any], request: GenerationRequest, *, may_echo_prompt: bool) -> CompletionEvent:
+def _read_choice(choice: Mapping[str, Any], job: GenerationRequest, *, may_echo_prompt: bool) -> CompletionEvent:
     reason = _FINISH_REASONS.get(choice.get("finish_reason"))
-    if reason is None:  # An unknown reason, such as "abort". An unfinished request has UNSPECIFIED.
+    if reason is None:  # An unknown reason, such as "abort".
         raise ServerError(f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}")
 
     # With prompt logprobs, tokens come as names such as "token_id:42", and the first names repeat the prompt.
-    # For a prompt of 3 tokens `echoed` is 3: the indices 1 and 2 give its logprobs, and the output starts at index 3.
-    echoed = 0
-    if request.scores_prompt:
+    # For a prompt of 3 tokens, the indices 1 and 2 give its logprobs, and the output starts at index 3.
+    echoed_tokens = 0
+    if job.scores_prompt:
         names = choice["logprobs"]["tokens"] if choice["logprobs"] else ()
         if may_echo_prompt and names:
-            echoed = len(request.tokens)
-        tokens = tuple(_token_id(name) for name in names[echoed:])
+            echoed_tokens = len(job.tokens)
+        tokens = tuple(_token_id(name) for name in names[echoed_tokens:])
     else:
         tokens = tuple(choice["token_ids"])
 
-    sampling = request.sampling
-    output_indices = range(echoed, echoed + len(tokens)) if sampling.logprobs else ()
-    logprobs = tuple(_logprobs(choice["logprobs"], index, sampling.logprobs) for index in output_indices)
+    sampling = job.sampling
+    output_indices = range(echoed_tokens, echoed_tokens + len(tokens)) if sampling.logprobs else ()
+    logprobs = tuple(_read_logprobs(choice["logprobs"], index, sampling.logprobs) for index in output_indices)
 
     # Nothing predicts the prompt's first token, so it has no logprob.
-    prompt = [_logprobs(choice["logprobs"], index, sampling.prompt_logprobs) for index in range(1, echoed)]
+    prompt = [_read_logprobs(choice["logprobs"], index, sampling.prompt_logprobs) for index in range(1, echoed_tokens)]
     prompt_logprobs = PromptLogprobs(
         tuple(entry.logprob for entry in prompt),
         tuple(token for entry in prompt for token in entry.top_ids),
@@ -222,26 +237,26 @@ def _read_choice(choice: Mapping[str, Any], request: GenerationRequest, *, may_e
     return CompletionEvent(tokens, logprobs, prompt_logprobs, reason)
 
 
-def _validate(request: GenerationRequest, vocab: int) -> None:
-    validate_tokens(request.tokens, vocab)
-    sampling = request.sampling
+def _validate(job: GenerationRequest, vocab: int) -> None:
+    validate_tokens(job.tokens, vocab)
+    sampling = job.sampling
     validate_sampling(sampling, vocab)
-    validate_prompt_logprobs(request)
+    validate_prompt_logprobs(job)
 
 
 def _token_id(name: str) -> int:
     return int(name.removeprefix("token_id:"))
 
 
-def _logprobs(table: Mapping[str, Any], index: int, logprobs_per_token: int) -> TokenLogprobs:
+def _read_logprobs(choice_logprobs: Mapping[str, Any], index: int, logprobs_per_token: int) -> TokenLogprobs:
     """Read the logprobs of the event's token at `index`: its own, and those of the most likely alternatives."""
     alternatives = logprobs_per_token - 1
-    # The server lists the chosen token among the alternatives, even if it is not that likely. Sorting drops it then.
-    listed = [(_token_id(name), _finite(value)) for name, value in table["top_logprobs"][index].items()]
+    # The server always lists the chosen token too, so there can be one entry too many. Keep the most likely ones.
+    listed = [(_token_id(name), _finite(value)) for name, value in choice_logprobs["top_logprobs"][index].items()]
     top = sorted(listed, key=lambda entry: -entry[1])[:alternatives]
     if len(top) < alternatives:
         raise ValueError("too few alternatives")
-    chosen = _finite(table["token_logprobs"][index])
+    chosen = _finite(choice_logprobs["token_logprobs"][index])
     return TokenLogprobs(chosen, tuple(token for token, _ in top), tuple(value for _, value in top))
 
 

@@ -118,7 +118,7 @@ class Harness:
             max_jobs=self.max_jobs,
             tokenizer=self.tokenizer,
         )
-        self.uploads = self.loop._tables.upload = Mock(wraps=self.loop._tables.upload)
+        self.uploads = self.loop._device_tables.upload = Mock(wraps=self.loop._device_tables.upload)
 
     def __enter__(self) -> Harness:
         self.loop.start()

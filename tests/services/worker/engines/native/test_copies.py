@@ -140,7 +140,7 @@ async def test_loads_overlap_and_a_cancelled_one_waits_for_its_current_object(mo
         assert proceed.wait(TIMEOUT_S)
 
     with closing(PageCopier(create_cache(view))) as copier:
-        monkeypatch.setattr(copier._writer, "write", blocked_write)
+        monkeypatch.setattr(copier._load_backend, "scatter", blocked_write)
         cancelled, other = (asyncio.create_task(copier.load([whole(view)] * 2, [view] * 2)) for _ in range(2))
         await until(lambda: len(writes) == 2)
         for _ in range(5):

@@ -114,13 +114,13 @@ async def test_cuda_gives_the_answers_of_the_cpu(
 async def test_control_a_copy_that_does_not_wait_changes_the_answer(
     folders: dict[str, Path], expected: Answer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    create = copies.CudaLink.__init__
+    create = copies.CudaBackend.__init__
 
-    def create_without_waits(link: copies.CudaLink, *args: object) -> None:
-        create(link, *args)
-        link._stream.synchronize = lambda: None
+    def create_without_waits(backend: copies.CudaBackend, *args: object) -> None:
+        create(backend, *args)
+        backend._stream.synchronize = lambda: None
 
-    monkeypatch.setattr(copies.CudaLink, "__init__", create_without_waits)
+    monkeypatch.setattr(copies.CudaBackend, "__init__", create_without_waits)
     with LazyCuda().installed():
         first, restored = await answer_and_restore(folders["tiny"], "cuda")
     assert first.matches(expected) and not restored.matches(expected)

@@ -9,9 +9,9 @@ prompt. With two decoding lanes, and a prompt of which 32 tokens are already com
     position            900    870    32   33   34   35
     attention calls     | decodes  |  |  one prefill  |
 
-Each call gathers its sequences' pages and masks the slots that a query must not see. The metadata is built once per
-layer group and used by all its layers. A sliding-window group gathers only the pages in its window, so earlier page
-table entries may be invalid.
+Each call is an `AttentionBatch`. It gathers its sequences' pages and masks the slots that a query must not see. The
+metadata is built once per layer group and used by all its layers. A sliding-window group gathers only the pages in its
+window, so earlier page table entries may be invalid.
 """
 
 from __future__ import annotations
@@ -26,17 +26,19 @@ from torch import Tensor
 
 from segue.continuation.layout import LayerGroup, Layout
 
-# A decoding sequence joins a batch if that pads it to at most 1.25 times its pages, plus 4 pages. So much padding costs
-# less than another kernel launch.
+# Decodes that share an attention call are padded to the longest. A sequence joins a call if that pads it to at most
+# 1.25 times its pages, plus 4 pages. That much padding costs less than another kernel launch.
 _MAX_PADDING_RATIO = 1.25
 _PADDING_FREE_PAGES = 4
 
 
 @dataclass(frozen=True, slots=True)
 class AttentionBatch:
-    """The step's tokens [start, end), which share one attention call: several decodes, or part of one prompt.
+    """The tokens that share one attention call: several decodes, or part of one prompt.
 
     Attributes:
+        start: The index in the step of its first token. This is not a position in a sequence.
+        end: The index after its last token.
         pages: The page ids to gather, int64 `[sequences * width]`. `width` is the most pages that one sequence needs.
         bias: An additive mask of 0 and -inf in the model's dtype, `[sequences, 1, queries, width * page_size]`.
     """
@@ -101,13 +103,16 @@ class PageTables:
 
     Args:
         layout: The KV cache's layer groups.
-        windows: Each layer's attention window. The layout's windows say how many tokens a group keeps, which may be
-            more than it attends to (see `Descriptor.layout`). `attention_groups` is the layout's groups with these
-            windows instead.
+        windows: Each layer's attention window in tokens, or None for full attention.
         lanes: Maximum sequences in one batch.
         max_context: Maximum tokens in one sequence.
         page_size: Tokens per page.
         device: The model's device.
+
+    Attributes:
+        attention_groups: The layout's groups, each with the window that it attends to. A window in `layout` says how
+            many tokens a group keeps, which can be more: if all layers have windows, the first may keep all tokens so
+            that a checkpoint always finds something to store.
     """
 
     def __init__(
@@ -125,7 +130,7 @@ class PageTables:
         self.device = device
         width = math.ceil(max_context / page_size)
         # NumPy supplies the zeros. PyTorch would fill a large tensor with OpenMP threads, which would stay attached to
-        # the event loop's thread and slow decode down (see `factory`).
+        # the event loop's thread. With more OpenMP threads than cores, decode is slower.
         self.tables = tuple(torch.from_numpy(np.zeros((lanes, width), np.int64)).to(device) for _ in layout.groups)
         self.group_of_layer = {layer: index for index, group in enumerate(layout.groups) for layer in group.layers}
 
@@ -215,15 +220,17 @@ def _decode_batches(
     while start < len(decodes):
         end = _end_of_batch(widths, start)
         width = max(widths[start:end])
-        first = torch.tensor(first_pages[start:end], dtype=torch.int64, device=table.device).unsqueeze(1)  # [batch, 1]
-        query_positions = positions[start:end].unsqueeze(1)  # [batch, 1]
+        # Both are [batch, 1].
+        first_indices = torch.tensor(first_pages[start:end], dtype=torch.int64, device=table.device).unsqueeze(1)
+        query_positions = positions[start:end].unsqueeze(1)
 
         # Padding repeats the lane's last page, because later table entries may be invalid. The bias masks it.
-        table_indices = first + torch.arange(width, device=table.device)  # [batch, width]
+        table_indices = first_indices + torch.arange(width, device=table.device)  # [batch, width]
         table_indices = torch.minimum(table_indices, query_positions // page_size)
         pages = table[lanes[start:end].unsqueeze(1), table_indices]
 
-        key_positions = first * page_size + torch.arange(width * page_size, device=table.device)  # [batch, keys]
+        # This is [batch, width * page_size].
+        key_positions = first_indices * page_size + torch.arange(width * page_size, device=table.device)
         bias = _bias(key_positions, query_positions, group.window, dtype)
         batches.append(AttentionBatch(start, end, pages.reshape(-1), bias[:, None, None, :]))
         start = end
@@ -243,13 +250,14 @@ def _prefill_batches(
     group: LayerGroup,
     table: Tensor,
     page_size: int,
-    start: int,
+    num_decodes: int,
     prefills: Sequence[TokenSpan],
     positions: Tensor,
     dtype: torch.dtype,
 ) -> tuple[AttentionBatch, ...]:
-    """Build one batch for each prompt. The first prompt begins at index `start` of the step, after the decodes."""
+    """Build one batch for each prompt. In the step, the prompts follow the decodes."""
     batches: list[AttentionBatch] = []
+    start = num_decodes  # An index in the step, whereas `span.start` is a position in the span's sequence.
     for span in prefills:
         end = start + len(span.tokens)
         first = first_page(group, span.start, page_size)

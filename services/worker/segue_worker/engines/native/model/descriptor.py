@@ -8,7 +8,8 @@ A `Family` (families.py) says how transformers reads the config of one architect
 
     windowed_layers      The layers that `sliding_window` applies to: "none", "all", or those marked in "layer_types".
     extra_fields         Further config fields that affect the results.
-    legacy_fingerprint   The family is exempt from two rules here, which would change its existing fingerprints.
+    legacy_fingerprint   The family is exempt from two rules, which would change its existing fingerprints: that one
+                         layer keeps all tokens (`Descriptor.layout`), and that an implicit RoPE factor is written out.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 RopeValue = str | int | float | bool | tuple[float, ...]
 RopeKind = tuple[tuple[str, RopeValue], ...]
-"""One RoPE configuration, as sorted (name, value) pairs."""
+"""One RoPE configuration, as sorted pairs such as `(("rope_theta", 10000.0), ("rope_type", "default"))`."""
 
 _ALL_LAYERS = "*"  # Stands for the layer type if all layers share their RoPE parameters.
 
@@ -46,8 +47,9 @@ class Descriptor:
     Attributes:
         windows: Each layer's sliding window in tokens, or None for full attention. A query at position p attends to the
             keys in (p - window, p].
-        rope: Each layer's index into `rope_kinds`.
-        rope_kinds: The distinct RoPE configurations. Gemma 3, for example, has one for each layer type.
+        rope: Each layer's index into `rope_kinds`. It is (0, 0, 0, 0, 0, 1, ...) for Gemma 3, in which every sixth
+            layer has full attention and a RoPE configuration of its own.
+        rope_kinds: One RoPE configuration for each layer type, or a single one if all layers share it.
         tied_head: Whether the output head shares the embedding matrix.
         extras: The values of the family's `extra_fields`.
         max_context: The longest sequence that can be served exactly.
@@ -108,9 +110,10 @@ class Descriptor:
     def layout(self, dtype: str) -> Layout[LayerGroup]:
         """Return the KV cache's layer groups for a dtype name such as "bfloat16".
 
-        If all layers have a window, the first layer keeps its whole history, although it still attends only to its
-        window. Otherwise a late checkpoint could find all pages of a chunk recycled, and have nothing to store. A chunk
-        can be stored only after its parent, so the rest of that conversation could not be stored either.
+        If all layers have a window, the first layer keeps all its tokens, although it still attends only to its window.
+        This is for checkpoints, which run in the background. Pages that leave a window are reused, so a slow checkpoint
+        could otherwise find no page of its chunk left, and have nothing to store. A chunk can be stored only after its
+        parent, so the rest of that conversation could not be stored either.
         """
         kept = self.windows  # The tokens that each layer keeps in the KV cache, or None for all.
         all_layers_have_windows = None not in kept
@@ -122,7 +125,7 @@ class Descriptor:
 
 
 def describe(config: PreTrainedConfig, *, eos: tuple[int, ...] | None = None) -> Descriptor:
-    """Describe a model, or the text part of a multimodal one. `eos` overrides the config's end-of-sequence ids.
+    """Describe a model, or the text part of a multimodal one. A non-empty `eos` overrides the config's ids.
 
     Raises:
         UnsupportedArchitectureError: If the model's family or one of its features is not supported.
@@ -134,7 +137,7 @@ def describe(config: PreTrainedConfig, *, eos: tuple[int, ...] | None = None) ->
     layers = int(text_config.num_hidden_layers)
     heads = int(text_config.num_attention_heads)
     head_dim = int(getattr(text_config, "head_dim", None) or text_config.hidden_size // heads)
-    ropes = _rope_by_layer(text_config, family, layers)
+    ropes = _layer_ropes(text_config, family, layers)
     scale_base = text_config.query_pre_attn_scalar if family.name == "gemma3" else head_dim
     return Descriptor(
         family=family.name,
@@ -174,7 +177,7 @@ def _max_context(text_config: PreTrainedConfig, family: Family) -> int:
 
     Beyond its original context, LongRoPE switches frequencies for all positions, which invalidates any cached prefix.
     """
-    ropes = _rope_by_type(text_config, family).values()
+    ropes = _rope_by_layer_type(text_config, family).values()
     limits = [rope["original_max_position_embeddings"] for rope in ropes if rope["rope_type"] == "longrope"]
     return int(min([text_config.max_position_embeddings, *limits]))
 
@@ -189,38 +192,44 @@ def _windows(text_config: PreTrainedConfig, family: Family, layers: int, max_con
         windows: tuple[int | None, ...] = (int(window) if window < max_context else None,) * layers
     else:
         types = text_config.layer_types[:layers]
-        windows = tuple(int(window) if kind == "sliding_attention" else None for kind in types)
-    is_window_used = window in windows
+        windows = tuple(int(window) if layer_type == "sliding_attention" else None for layer_type in types)
+    is_window_used = window in windows  # False if every layer has full attention after all.
     if is_window_used and window < 1:
         raise UnsupportedArchitectureError(f"sliding_window={window} is not supported", "Use null for full attention")
     return windows
 
 
-def _rope_by_type(text_config: PreTrainedConfig, family: Family) -> dict[str, dict[str, Any]]:
-    """Return the checked RoPE parameters by layer type, or under `_ALL_LAYERS` if all layers share them."""
+def _rope_by_layer_type(text_config: PreTrainedConfig, family: Family) -> dict[str, dict[str, Any]]:
+    """Return the checked RoPE parameters by layer type, or under `_ALL_LAYERS` if all layers share them.
+
+    A config's `rope_parameters` has one of two forms:
+
+        shared          {"rope_type": "default", "rope_theta": 10000}
+        by layer type   {"sliding_attention": {"rope_type": ...}, "full_attention": {"rope_type": ...}}
+    """
     parameters = text_config.rope_parameters
     is_by_layer_type = all(isinstance(value, dict) for value in parameters.values())
     if not is_by_layer_type:
         parameters = {_ALL_LAYERS: parameters}
-    by_type = {name: dict(rope) for name, rope in parameters.items()}
+    by_layer_type = {name: dict(rope) for name, rope in parameters.items()}
 
-    # These types derive a missing factor from `max_position_embeddings`, which is not in the fingerprint. Writing the
-    # factor out puts it there.
-    types_with_implicit_factor = () if family.legacy_fingerprint else ("longrope", "yarn")
-    for rope in by_type.values():
+    # LongRoPE and YaRN derive a missing factor from `max_position_embeddings`, which is not in the fingerprint. Writing
+    # the factor out makes the fingerprint depend on it.
+    rope_types_with_implicit_factor = () if family.legacy_fingerprint else ("longrope", "yarn")
+    for rope in by_layer_type.values():
         check_rope(text_config, rope, family)
-        if rope["rope_type"] in types_with_implicit_factor and rope.get("factor") is None:
+        if rope["rope_type"] in rope_types_with_implicit_factor and rope.get("factor") is None:
             rope["factor"] = text_config.max_position_embeddings / rope["original_max_position_embeddings"]
-    return by_type
+    return by_layer_type
 
 
-def _rope_by_layer(text_config: PreTrainedConfig, family: Family, layers: int) -> _LayerRopes:
+def _layer_ropes(text_config: PreTrainedConfig, family: Family, layers: int) -> _LayerRopes:
     """List one RoPE configuration for each layer type, in the order in which the layers first use them."""
-    by_type = _rope_by_type(text_config, family)
-    layer_types = [_ALL_LAYERS] * layers if _ALL_LAYERS in by_type else list(text_config.layer_types[:layers])
+    by_layer_type = _rope_by_layer_type(text_config, family)
+    layer_types = [_ALL_LAYERS] * layers if _ALL_LAYERS in by_layer_type else list(text_config.layer_types[:layers])
     distinct_types = list(dict.fromkeys(layer_types))
     return _LayerRopes(
-        kinds=tuple(_rope_kind(by_type[layer_type]) for layer_type in distinct_types),
+        kinds=tuple(_rope_kind(by_layer_type[layer_type]) for layer_type in distinct_types),
         index_by_layer=tuple(distinct_types.index(layer_type) for layer_type in layer_types),
     )
 

@@ -5,6 +5,9 @@ step, and `LoadedModel.logits` for only the tokens that it samples from.
 
 Loading also derives the model's fingerprint, from the weights, the architecture (`Descriptor`) and the choices that
 affect rounding (`NumericVariant`), such as the device type and the dtype.
+
+The `quantization` setting says how the linear layers keep their weights: "none" in the compute dtype, "float16" (only
+on an x86-64 CPU), or "auto" for float16 where that is possible and loses nothing.
 """
 
 from __future__ import annotations
@@ -36,9 +39,10 @@ if TYPE_CHECKING:
 
 # Part of the fingerprint. Raise it when a code change alters keys or values by more than rounding.
 _REVISION = 1
-# The variant's `head_product` by device type; "wxt" is short for W·xᵀ. These are only labels and select no code, but
+# `NumericVariant.head_product` by device type; "wxt" is short for W·xᵀ. These are only labels and select no code, but
 # they are hashed into the fingerprint, so changing one would invalidate stored caches.
 _HEAD_PRODUCT_LABELS = {"cpu": "wxt", "cuda": "linear"}
+# The engine runs only the text part of a multimodal model, so tensors with these prefixes may be missing.
 _VISION_MODULES = ("model.vision_tower.", "model.multi_modal_projector.")
 DTYPES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
 
@@ -60,6 +64,7 @@ class LoadedModel:
     def hidden(self, state: StepState) -> Tensor:
         """Run the decoder, which writes the step's KV cache, and return the final `[tokens, hidden]` states."""
         step = state.step
+        # transformers passes the unknown argument `segue_step` on to each layer's attention function, which is Segue's.
         output = self.body(
             input_ids=step.tokens, position_ids=step.positions, use_cache=False, segue_step=state, return_dict=True
         )
@@ -123,10 +128,69 @@ def inspect(
 ) -> tuple[Descriptor, NumericVariant]:
     """Return a model's architecture and the numeric variant that it would run as, without reading its weights.
 
+    `quantization` must be "none" or "float16", because "auto" depends on the weights.
+
     Raises:
         ModelError: If config.json is unreadable, or the architecture, device or precision is not supported.
     """
-    from transformers import AutoConfig, GenerationConfig
+    from transformers import GenerationConfig
+
+    config = _read_config(folder)
+    eos: tuple[int, ...] = ()
+    if (folder / "generation_config.json").is_file():
+        eos = token_ids(GenerationConfig.from_pretrained(str(folder), local_files_only=True).eos_token_id)
+    descriptor = describe(config, eos=eos)
+    if getattr(config, "quantization_config", None) is not None:
+        raise UnsupportedArchitectureError(
+            f"{folder} holds quantized weights",
+            "Use an unquantized checkpoint, or the vLLM engine",
+        )
+
+    target = resolve_device(device)
+    compute_dtype = resolve_dtype(dtype, target, stored=config.get_text_config().dtype)
+    check_quantization(quantization, target)
+    numerics = NumericVariant(
+        device=target.type,
+        dtype=compute_dtype,
+        quant=quantization,
+        attention=RECIPE,  # The name of the attention implementation.
+        head_product=_HEAD_PRODUCT_LABELS[target.type],
+        revision=_REVISION,
+    )
+    return descriptor, numerics
+
+
+def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none") -> LoadedModel:
+    """Load a folder that holds config.json and safetensors weights.
+
+    Raises:
+        ModelError: If the files are corrupt, or the architecture, device or precision is not supported.
+    """
+    # The quantization "auto" depends on the weights' values, so it is resolved once they are loaded.
+    descriptor, numerics = inspect(folder, device, dtype, "none" if quantization == "auto" else quantization)
+    tensors_hash = weights_identity(folder)
+    target = resolve_device(device)
+
+    model = _read_weights(folder, DTYPES[numerics.dtype])
+    nn.Module.to(model, target)  # This moves the weights in place.
+    model.requires_grad_(requires_grad=False)
+    model.train(mode=False)
+
+    if quantization == "auto" and suits_float16(model, target):
+        numerics = replace(numerics, quant="float16")
+    pack_linear_layers(model, target, numerics.quant)  # On an x86-64 CPU, this swaps in faster linear layers.
+    return LoadedModel(
+        identity=identify(tensors_hash, descriptor, numerics),
+        device=target,
+        dtype=DTYPES[numerics.dtype],
+        body=_text_body(model),
+        head=model.lm_head,
+    )
+
+
+def _read_config(folder: Path) -> Any:
+    """Return the transformers config. Raises `ModelError` if it is unreadable or its model family is not supported."""
+    from transformers import AutoConfig
 
     try:
         content = json.loads((folder / "config.json").read_text(encoding="utf-8"))
@@ -144,59 +208,7 @@ def inspect(
         raise ModelFilesError(
             f"{folder}/config.json cannot be read ({error})", "Point --model at a complete Hugging Face model folder"
         ) from error
-
-    eos: tuple[int, ...] = ()
-    if (folder / "generation_config.json").is_file():
-        eos = token_ids(GenerationConfig.from_pretrained(str(folder), local_files_only=True).eos_token_id)
-    descriptor = describe(config, eos=eos)
-    if getattr(config, "quantization_config", None) is not None:
-        raise UnsupportedArchitectureError(
-            f"{folder} holds quantized weights",
-            "Use an unquantized checkpoint, or the vLLM engine",
-        )
-
-    target = resolve_device(device)
-    compute_dtype = resolve_dtype(dtype, target, stored=config.get_text_config().dtype)
-    check_quantization(quantization, target)
-    variant = NumericVariant(
-        device=target.type,
-        dtype=compute_dtype,
-        quant=quantization,
-        attention=RECIPE,
-        head_product=_HEAD_PRODUCT_LABELS[target.type],
-        revision=_REVISION,
-    )
-    return descriptor, variant
-
-
-def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none") -> LoadedModel:
-    """Load a folder that holds config.json and safetensors weights.
-
-    With the `quantization` "auto", the weights are stored in float16 if that suits both them and the device.
-
-    Raises:
-        ModelError: If the files are corrupt, or the architecture, device or precision is not supported.
-    """
-    # The quantization "auto" depends on the weights' values, so it is resolved once they are loaded.
-    descriptor, variant = inspect(folder, device, dtype, "none" if quantization == "auto" else quantization)
-    tensors_hash = weights_identity(folder)
-    target = resolve_device(device)
-
-    model = _read_weights(folder, DTYPES[variant.dtype])
-    nn.Module.to(model, target)
-    model.requires_grad_(requires_grad=False)
-    model.train(mode=False)
-
-    if quantization == "auto" and suits_float16(model, target):
-        variant = replace(variant, quant="float16")
-    pack_linear_layers(model, target, variant.quant)
-    return LoadedModel(
-        identity=identify(tensors_hash, descriptor, variant),
-        device=target,
-        dtype=DTYPES[variant.dtype],
-        body=_text_body(model),
-        head=model.lm_head,
-    )
+    return config
 
 
 def _read_weights(folder: Path, dtype: torch.dtype) -> Any:
@@ -205,7 +217,7 @@ def _read_weights(folder: Path, dtype: torch.dtype) -> Any:
     from transformers.utils.logging import disable_progress_bar
 
     disable_progress_bar()  # It would appear in the logs as one endless line.
-    register()
+    register()  # Makes Segue's paged attention known to transformers under the name `ATTENTION`.
     try:
         loaded: Any = AutoModelForCausalLM.from_pretrained(
             str(folder),

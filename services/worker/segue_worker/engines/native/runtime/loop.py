@@ -13,21 +13,19 @@
 
 Every job ends with exactly one `JobEnded`, after which the loop no longer touches its pages.
 
-The loop decides by these attributes of a `Lane`:
+A `Lane` tracks how far its job has come. During decode, `pending` is the one token that was sampled last:
 
-    start          The position at which its prefill began, after the cached prefix.
-    computed       The number of its tokens that are in the KV cache.
-    pending        The number of its other tokens. It is 1 during decode, and more during prefill.
-    has_capacity   Its reservation covers the next token. If not, the job waits for `wake`.
-    ready          It has capacity, and another thread has finished its grammar's mask, if it has a grammar.
-    has_started    It has been part of a step.
+    lane.tokens   | cached prefix | computed by this job | pending |
+                  0               lane.start             lane.computed
 
-And it uses these members of `job.pages`:
+A job keeps its lane but sits out a step, so that it is not `lane.ready`, in two cases:
 
-    begin()        Returns `start`, and the cached pages to copy because the job will append to them.
-    prepare(end)   Assigns pages up to position `end`, and names the layer groups whose `tables` have changed.
-    computed(end)  Lets other requests share the positions below `end`.
-    max_end        The position up to which the reservation lets the job compute.
+- It has reached `job.pages.max_end`, the end of its reservation, and `lane.has_capacity` is False. The worker extends
+  the reservation and calls `wake`.
+- It has a grammar, and another thread is still computing the mask of its allowed next tokens.
+
+The page pool owns the page tables. The loop calls `job.pages.begin` once, `prepare` before each step to assign pages to
+its tokens, and `computed` after the step to let other requests share them.
 
 Errors are handled in three stages:
 
@@ -69,7 +67,7 @@ from segue_worker.engines.costs import Backlog, StepCosts
 from segue_worker.engines.grammar import MASK_WAIT_S, Grammar, validate_grammar
 from segue_worker.engines.native.attention.backend import StepState
 from segue_worker.engines.native.attention.kv_cache import KVCache
-from segue_worker.engines.native.attention.step import PageTables, TokenSpan, build_step, first_page
+from segue_worker.engines.native.attention.step import PageTables, Step, TokenSpan, build_step, first_page
 from segue_worker.engines.native.model.load import LoadedModel
 from segue_worker.engines.native.runtime.errors import JobRejectedError, NotFiniteError
 from segue_worker.engines.native.runtime.health import check_device
@@ -142,10 +140,11 @@ class DeviceLoop:
         # With a thread per lane, one slow grammar does not delay the masks of other jobs.
         self._grammar_threads = ThreadPoolExecutor(limits.lanes, thread_name_prefix="grammar")
         self._thread = threading.Thread(target=self._run, name="device-loop", daemon=True)
-        self.layers_started = 0  # Over all forward passes. The watchdog reads it to tell a slow step from a hang.
+        # Counts the model layers of all forward passes. The worker's watchdog reads it to tell a slow step from a hang.
+        self.layers_started = 0
 
         # Used only by the loop's thread.
-        self._tables = PageTables(
+        self._device_tables = PageTables(
             kv.layout, model.descriptor.windows, limits.lanes, max_context, kv.page_size, model.device
         )
         self._admission_order = itertools.count()
@@ -160,7 +159,7 @@ class DeviceLoop:
         # Written under the lock by the loop's thread, which may therefore read them without it.
         self._lanes: dict[int, Lane] = {}  # The running jobs, by lane index.
         self._costs = StepCosts(limits.tokens, warming_up=True)
-        self._step_started_s = 0.0  # 0 between steps.
+        self._step_started_s: float | None = None  # None between steps.
 
     def start(self) -> None:
         self._thread.start()
@@ -231,7 +230,7 @@ class DeviceLoop:
             decoding=decoding,
             prefilling=running_prompts,
             waiting=waiting_prompts,
-            step_elapsed_ms=(time.perf_counter() - started_s) * 1e3 if started_s else 0.0,
+            step_elapsed_ms=0.0 if started_s is None else (time.perf_counter() - started_s) * 1e3,
             prefill_budget=_prefill_budget(costs, lanes) if decoding else None,
         )
         wait_ms = costs.backlog_ms(backlog)
@@ -289,16 +288,16 @@ class DeviceLoop:
     # --- The loop's thread ---
 
     def _run(self) -> None:
-        """The main loop."""
+        """Run iterations until `close`, or until an error that no single job can be blamed for."""
         if self._threads:
             torch.set_num_threads(self._threads)
-        unsent: list[EngineEvent] = []
+        unsent: list[EngineEvent] = []  # The events that must still go out if the device test raises.
         try:
             with torch.inference_mode(), _compute_stream(self._model.device):
                 while self._wait_for_work():
                     cancellations = self._end_cancelled_jobs()
                     failed_starts = self._fill_lanes()
-                    step_events = self._step()
+                    step_events = self._run_step()
 
                     # The events wait for the device test, because `EngineFailed` must precede the jobs' ends.
                     unsent = [*cancellations, *failed_starts, *step_events]
@@ -353,10 +352,10 @@ class DeviceLoop:
         for index, (job, sampler) in zip(free_lanes(self._lanes, self._limits.lanes), waiting, strict=False):
             try:
                 grammar = self._start_grammar(job)
-                start = self._begin(job)
+                start = self._begin_prefill(job)
                 lane = Lane(index, job, sampler, grammar, next(self._admission_order), start)
             except Exception as error:
-                failures.append(self._fail(job, error))
+                failures.append(self._remove_failed(job, error))
                 continue
             with self._lock:
                 del self._waiting[job.assignment]
@@ -369,8 +368,8 @@ class DeviceLoop:
             return None
         return Grammar(job.request, self._tokenizer, self._model.descriptor.vocab, self._grammar_threads)
 
-    def _begin(self, job: Job) -> int:
-        """Make a job's copy-on-write copies, and return the position at which its prefill starts."""
+    def _begin_prefill(self, job: Job) -> int:
+        """Copy the shared pages that a job will append to, and return the position at which its prefill starts."""
         plan = job.pages.begin()
         for copy in plan.copies:
             self._kv.copy_page(copy.group, copy.source, copy.target, copy.slots)
@@ -385,7 +384,7 @@ class DeviceLoop:
                 self._remove(assignment)
         return [JobEnded(assignment, cancelled=True) for assignment in cancelled]
 
-    def _fail(self, job: Job, error: Exception) -> JobEnded:
+    def _remove_failed(self, job: Job, error: Exception) -> JobEnded:
         """Remove a job, and return its last event. Unless the request was invalid, a device test follows."""
         if not isinstance(error, InvalidJobError):
             _log.error("job %r failed", job.assignment, exc_info=error)
@@ -393,7 +392,7 @@ class DeviceLoop:
         self._remove(job.assignment)
         return JobEnded.from_error(job.assignment, error)
 
-    def _fail_with_nan(self, lane: Lane, span: TokenSpan) -> JobEnded:
+    def _remove_after_nan(self, lane: Lane, span: TokenSpan) -> JobEnded:
         """Zero the KV cache that the span has written, and fail its job.
 
         Attention reads whole pages and multiplies their unused slots by zero. NaN times zero is NaN, so a value that
@@ -401,7 +400,7 @@ class DeviceLoop:
         """
         for group in self._kv.layout.groups:
             self._kv.zero(group.name, lane.job.pages.tables[group.name], span.start, span.end)
-        return self._fail(lane.job, NotFiniteError(NAN_ERROR))
+        return self._remove_failed(lane.job, NotFiniteError(NAN_ERROR))
 
     def _remove(self, assignment: AssignmentId) -> None:
         with self._lock:
@@ -411,15 +410,17 @@ class DeviceLoop:
 
     # --- One step ---
 
-    def _step(self) -> list[EngineEvent]:
+    def _run_step(self) -> list[EngineEvent]:
         """Schedule one batch, run it, and record how long it took."""
         batch = self._next_batch()
         with self._lock:
-            self._step_started_s = time.perf_counter()
+            started_s = time.perf_counter()
+            self._step_started_s = started_s
         token_counts = dict.fromkeys(batch.decodes, 1) | dict(batch.prefills)  # By lane index.
         lanes = [self._lanes[index] for index in token_counts]
 
-        # This is sent before the forward pass, because the worker measures queue time up to this event.
+        # This is sent before the forward pass, because the worker measures queue time up to this event. It is sent only
+        # once, because `_prepare_span` below marks each lane as started.
         self._emit([JobStarted(lane.job.assignment, lane.start) for lane in lanes if not lane.has_started])
 
         events: list[EngineEvent] = []
@@ -428,15 +429,15 @@ class DeviceLoop:
             try:
                 spans.append(self._prepare_span(lane, token_counts[lane.index]))
             except Exception as error:
-                events.append(self._fail(lane.job, error))
+                events.append(self._remove_failed(lane.job, error))
 
         # Decodes go longest first, so that attention can batch neighbours of similar length with little padding.
         decoding = set(batch.decodes)
         decodes = sorted((span for span in spans if span.lane in decoding), key=lambda span: -span.start)
         prefills = [span for span in spans if span.lane not in decoding]
         if spans:
-            events += self._execute(decodes, prefills)
-        self._record_step(decodes, prefills)
+            events += self._forward_and_sample(decodes, prefills)
+        self._record_step(decodes, prefills, started_s)
         return self._finish_step(lanes, events)
 
     def _next_batch(self) -> Batch:
@@ -459,7 +460,8 @@ class DeviceLoop:
         span = lane.next_span(count)
         page_size = self._kv.page_size
 
-        # A table changes when the reservation grows, or when its sliding window moves to other pages.
+        # A table changes when its sliding window moves to other pages, which `prepare` reports, or when the reservation
+        # grows. To detect that, `lane.uploaded_end` keeps the reservation's end at the previous step, or None at first.
         max_end = lane.job.pages.max_end
         changed_groups = lane.job.pages.prepare(span.end)
         is_new_or_grown = lane.uploaded_end != max_end
@@ -472,19 +474,20 @@ class DeviceLoop:
             first = first_page(group, span.start, page_size)
             stop = math.ceil(span.end / page_size)
             self._kv.check_range(group.name, table[first:stop], span.end - first * page_size)
-            self._tables.upload(lane.index, group.name, table)
-        lane.uploaded_end = max_end
+            self._device_tables.upload(lane.index, group.name, table)
+        lane.uploaded_end = max_end  # This also makes `lane.has_started` true.
         return span
 
-    def _execute(self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]) -> list[EngineEvent]:
+    def _forward_and_sample(self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]) -> list[EngineEvent]:
         """Run the forward pass, advance each lane, and sample where a lane has reached its last token."""
         spans = [*decodes, *prefills]
         try:
             outputs = self._forward(decodes, prefills)
         except Exception as error:
-            return [self._fail(self._lanes[span.lane].job, error) for span in spans]
+            return [self._remove_failed(self._lanes[span.lane].job, error) for span in spans]
 
-        # The time for the earlier prompts in this step counts as queueing for the later prompts.
+        # Each lane adds up the tokens of the prompts that precede it in its steps. `_with_timings` reports the time for
+        # those tokens as queueing, so that routers do not mistake it for this prompt's own prefill.
         tokens_ahead = 0
         for span in prefills:
             self._lanes[span.lane].tokens_ahead += tokens_ahead
@@ -494,7 +497,7 @@ class DeviceLoop:
         for span, output in zip(spans, outputs, strict=True):
             lane = self._lanes[span.lane]
             if output.has_nan:
-                events.append(self._fail_with_nan(lane, span))
+                events.append(self._remove_after_nan(lane, span))
                 continue
             lane.computed = span.end
             if output.logits is not None:
@@ -509,31 +512,36 @@ class DeviceLoop:
         This waits for the device, because the step's events promise that its KV cache is complete.
         """
         spans = [*decodes, *prefills]
-        step = build_step(self._tables, decodes, prefills, self._model.dtype)
+        step = build_step(self._device_tables, decodes, prefills, self._model.dtype)
         hidden = self._model.hidden(StepState(step, self._kv, self._count_layer))  # [tokens, hidden]
         self._score_prompts(spans, hidden)
 
         # Each `tolist` waits for the device, so it is called on the whole batch and not for each span.
-        # There is one entry of (logits, largest logit, argmax) for each span that `needs_logits`, in the same order.
-        last_tokens: list[tuple[Tensor, float, int]] = []
-        if len(step.logits_indices):
-            logits = self._model.logits(hidden.index_select(0, step.logits_indices))  # [spans that sample, vocab]
-            max_logits, argmaxes = logits.max(dim=1)
-            last_tokens = list(zip(logits, max_logits.tolist(), argmaxes.tolist(), strict=True))
+        output_by_lane = self._compute_logits(spans, step, hidden)
         token_has_nan = hidden.amax(dim=1).isnan().tolist()  # A maximum is NaN if any of its inputs is.
 
         outputs = []
-        remaining_last_tokens = iter(last_tokens)
         offset = 0
         for span in spans:
-            has_nan = any(token_has_nan[offset : offset + len(span.tokens)])
+            output = output_by_lane[span.lane] if span.needs_logits else _SpanOutput(has_nan=False)
+            if any(token_has_nan[offset : offset + len(span.tokens)]):
+                output = output._replace(has_nan=True)
+            outputs.append(output)
             offset += len(span.tokens)
-            if span.needs_logits:
-                span_logits, max_logit, argmax = next(remaining_last_tokens)
-                outputs.append(_SpanOutput(has_nan or math.isnan(max_logit), logits=span_logits, argmax=argmax))
-            else:
-                outputs.append(_SpanOutput(has_nan))
         return outputs
+
+    def _compute_logits(self, spans: Sequence[TokenSpan], step: Step, hidden: Tensor) -> dict[int, _SpanOutput]:
+        """Return the output of each span that `needs_logits`, by lane index. Its `has_nan` covers only the logits."""
+        lanes = [span.lane for span in spans if span.needs_logits]
+        if not lanes:
+            return {}
+        logits = self._model.logits(hidden.index_select(0, step.logits_indices))  # [len(lanes), vocab]
+        max_logits, argmaxes = logits.max(dim=1)
+        rows = zip(lanes, logits, max_logits.tolist(), argmaxes.tolist(), strict=True)
+        return {
+            lane: _SpanOutput(has_nan=math.isnan(max_logit), logits=lane_logits, argmax=argmax)
+            for lane, lane_logits, max_logit, argmax in rows
+        }
 
     def _count_layer(self) -> None:
         self.layers_started += 1
@@ -548,27 +556,27 @@ class DeviceLoop:
             offset += len(span.tokens)
 
     def _sample(self, lane: Lane, logits: Tensor, argmax: int) -> list[EngineEvent]:
-        """Sample a lane's next token, and return its events. The first token also ends the prefill."""
+        """Sample a token, append it to the lane, and return the events. The first token also ends the prefill."""
         try:
             events = lane.sample(logits, argmax)
         except Exception as error:
-            return [self._fail(lane.job, error)]
+            return [self._remove_failed(lane.job, error)]
         if lane.generated == 1:
             events.insert(0, PrefillFinished(lane.job.assignment, computed_tokens=lane.computed - lane.start))
         return events
 
-    def _record_step(self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]) -> None:
+    def _record_step(self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan], started_s: float) -> None:
         """Update the cost estimates with the step's duration."""
         with self._lock:
             if decodes or prefills:
                 self._costs.record(
-                    (time.perf_counter() - self._step_started_s) * 1e3,
+                    (time.perf_counter() - started_s) * 1e3,
                     decodes=len(decodes),
                     prefill_tokens=sum(len(span.tokens) for span in prefills),
                     context=max((span.end for span in prefills), default=0),
                     first_token=any(span.needs_logits for span in prefills),
                 )
-            self._step_started_s = 0.0
+            self._step_started_s = None
 
     def _finish_step(self, lanes: Sequence[Lane], events: Sequence[EngineEvent]) -> list[EngineEvent]:
         """Report the lanes' progress to the page pool, free the lanes of ended jobs, and return the final events."""
@@ -587,7 +595,11 @@ class DeviceLoop:
         ]
 
     def _with_timings(self, event: PrefillFinished, lane: Lane) -> PrefillFinished:
-        """Estimate how much of the prefill time went to the first token and to other jobs' prompts."""
+        """Add estimates of the time since `JobStarted` that was not this prompt's own prefill.
+
+        `first_token_ms` is the sampling of its first token, priced as a decode step. `queued_ms` is the prefill of the
+        prompts that came before it in the same steps. It does not include the wait for a lane.
+        """
         decoding = [other for other in self._lanes.values() if other.pending == 1]
         # The other prompts' tokens are priced as if they were the last `tokens_ahead` tokens of this prompt.
         return replace(

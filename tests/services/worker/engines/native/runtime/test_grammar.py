@@ -76,7 +76,7 @@ def test_a_stuck_grammar_stalls_no_other_job(harness: Harness, monkeypatch: pyte
     entered = threading.Event()
     release = threading.Event()
     with monkeypatch.context() as patch:
-        patch.setattr(Grammar, "_mask_after", lambda *_: entered.set() or release.wait(2 * TIMEOUT_S))
+        patch.setattr(Grammar, "_consume_and_mask", lambda *_: entered.set() or release.wait(2 * TIMEOUT_S))
         harness.loop.submit(harness.job("stuck", [2], 9, ANY_TEXT, stop=(1,)))
         assert entered.wait(TIMEOUT_S)
     try:

@@ -188,7 +188,7 @@ def test_a_token_that_its_mask_forbids_ends_the_job(compile_masks) -> None:
 @pytest.mark.parametrize("accepted", [True, False])
 def test_a_failure_after_a_draft_matters_only_if_it_is_accepted(compile_masks, accepted: bool) -> None:
     job = compile_masks("start: <[10-11]> <[12]>")
-    with patch.object(Grammar, "_mask_after", side_effect=InvalidJobError("too complex")):
+    with patch.object(Grammar, "_consume_and_mask", side_effect=InvalidJobError("too complex")):
         assert allowed_tokens(job, (10,)) == [{10, 11}, ANY]
     if accepted:
         assert not job.accept_tokens("1", [10, 7]) and isinstance(job.error, InvalidJobError)

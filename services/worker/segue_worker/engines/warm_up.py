@@ -1,0 +1,60 @@
+"""Choose the dummy requests that an engine runs at startup, so that it has cost estimates before its first request.
+
+The native and vLLM engines call `measure_steps`. It only decides what to run. The engine times the resulting steps as
+it does all others, and records them in its `StepCosts` (costs.py). There are two phases:
+
+1. One long prompt, repeated until it stops getting faster. This measures prefill and a decode batch of one.
+2. A short prompt in every lane. This measures a full decode batch.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Sequence
+
+WARMUP_NEW_TOKENS = 6
+"""The output length of every dummy request."""
+
+_LONG_PROMPT_TOKENS = 300
+_SHORT_PROMPT_TOKENS = 16
+
+# The first phase ends when six runs in a row have failed to beat the best earlier run by 5%, or after 8 seconds.
+_STABLE_RUNS = 6
+_IMPROVEMENT = 0.95
+_PREFILL_BUDGET_S = 8.0
+
+
+async def measure_steps(
+    run_batch: Callable[[int, int], Awaitable[None]], lanes: int, capacity_tokens: int, max_context: int
+) -> None:
+    """Run the dummy requests that give an engine its first estimates.
+
+    Args:
+        run_batch: Runs a number of requests, with prompts of a given length, for `WARMUP_NEW_TOKENS` tokens.
+        lanes: The largest batch to run.
+        capacity_tokens: The size of the KV cache.
+        max_context: Maximum tokens of prompt plus output.
+    """
+    # A small KV cache gets shorter prompts: the long one takes at most half of it, and all short ones a quarter.
+    max_prompt = max_context - WARMUP_NEW_TOKENS
+    long_prompt = min(_LONG_PROMPT_TOKENS, capacity_tokens // 2, max_prompt)
+    short_prompt = min(_SHORT_PROMPT_TOKENS, capacity_tokens // (4 * lanes), max_prompt)
+
+    # Measure prefill and a decode batch of one.
+    durations: list[float] = []
+    while long_prompt > 1 and not has_converged(durations) and sum(durations) < _PREFILL_BUDGET_S:
+        started = time.monotonic()
+        await run_batch(1, long_prompt)
+        durations.append(time.monotonic() - started)
+
+    # Measure a full decode batch.
+    if short_prompt > 0 and lanes > 1:
+        for _ in range(2):  # The first run includes compilation.
+            await run_batch(lanes, short_prompt)
+
+
+def has_converged(durations: Sequence[float]) -> bool:
+    """Return whether warm-up can stop, because its last few runs did not clearly beat the fastest earlier one."""
+    earlier = durations[:-_STABLE_RUNS]
+    recent = durations[-_STABLE_RUNS:]
+    return bool(earlier) and min(recent) > _IMPROVEMENT * min(earlier)
