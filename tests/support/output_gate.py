@@ -143,7 +143,7 @@ def _gate_vllm() -> None:
 
         def send_gated(command: protocol.Command) -> None:
             if isinstance(command, protocol.Submit | protocol.Grow):
-                request = engine._jobs[command.job].request
+                request = engine._jobs_by_id[command.job].request
                 allowed = max(1, _held_at() - (len(request.tokens) - request.output_start))
                 command = replace(command, output_tokens=min(command.output_tokens, allowed))
             send(command)
@@ -151,7 +151,7 @@ def _gate_vllm() -> None:
         def follow_gate(previous: int | None) -> None:
             limit = _held_at()
             if limit != previous:
-                for job in engine._jobs.values():
+                for job in engine._jobs_by_id.values():
                     if job.stage in (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING):
                         send_gated(protocol.Grow(job.id, job.output_tokens))
             asyncio.get_running_loop().call_later(_POLL_INTERVAL_S, follow_gate, limit)

@@ -8,7 +8,7 @@ Everything runs on the worker's event loop. A `Job` (ranks.py) records one assig
     release    adds the answer's chunks to `RecentPrefixes`, so that the conversation's next turn is routed here
 
 A job's `rank`, `answer` and `task` are None until `submit`. It is then in `rank.jobs` until its task ends, and also in
-`rank.prefilling` until its first token. `job.expected_cached` is the guessed length of its cached prefix.
+`rank.prefilling` until its first token.
 
 A purge cannot delete anything in the server. Instead the engine appends a new random suffix to the tenant's cache salt,
 so that later requests match none of its old prefixes. A job keeps the `salt_suffix` that it got in `reserve`.
@@ -16,7 +16,7 @@ so that later requests match none of its old prefixes. A job keeps the `salt_suf
 The engine cannot see the server's KV cache, so it accepts every reservation, and the worker's `lanes` and
 `max_requests` are the only limits. The server queues or preempts whatever does not fit.
 
-A server that fails its health checks stops the worker, whose streams then continue on other workers. The restarted
+`HealthMonitor` stops the worker if the server is down, and its streams then continue on other workers. The restarted
 worker waits for the server and probes it again, because it may come back with another model or version.
 
 The server does not report when it starts a prefill. So `JobStarted` is emitted at once, and the worker's crash report
@@ -49,7 +49,7 @@ from segue.protocol.messages import (
     TierCost,
 )
 from segue.service.errors import StartError
-from segue.supervision import report_crash, spawn
+from segue.supervision import spawn
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import (
     CheckpointRange,
@@ -68,26 +68,25 @@ from segue_worker.engines.base import (
     ResidencyUpdate,
     TokensGenerated,
 )
-from segue_worker.engines.costs import WARMUP_NEW_TOKENS, StepCosts, next_power_of_two
+from segue_worker.engines.costs import StepCosts, next_power_of_two
 from segue_worker.engines.paged.scheduler import steps_until_free_lane
 from segue_worker.engines.remote.answer import Answer, Server
 from segue_worker.engines.remote.completions import CompletionEvent, ServerError, request_body
+from segue_worker.engines.remote.health import HealthMonitor
 from segue_worker.engines.remote.prefixes import DEFAULT_CHUNKS, RecentPrefixes
 from segue_worker.engines.remote.ranks import Job, Rank, Ranks
+from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS
 from segue_worker.read_cost import CostMeter, ReadCost
 
-_HEALTH_INTERVAL_S = 1.0
-_HEALTH_RETRY_S = 0.1
-_HEALTH_ATTEMPTS = 3
 _DECODE_SAMPLE_TOKENS = 32  # Tokens arrive in bursts, so a step's time is taken as the mean of this many gaps.
 _WARMUP_PROMPT_TOKENS = 512
 _WARMUP_RUNS = 2
-_EVENTS_PER_STEP = 256
+_MAX_SERVER_EVENTS_PER_STEP = 256
 """The most server-sent events to receive for each decode step, because one core reads fewer than 10,000 a second.
 
 With more streams, each event carries several tokens. For example, 600 streams get a `stream_interval` of 3.
 """
-_MAX_REQUESTS_PER_RANK = 4_096  # The limit of the setting `max_requests`.
+_MAX_REQUESTS_PER_RANK = 4_096  # The highest value of the setting `max_requests`. Only `stats` uses it.
 _NO_TENANT_SALT = "0" * 64  # Used for a request that has no salt.
 
 
@@ -113,7 +112,8 @@ class RemoteEngine:
 
     Args:
         info: The engine's fixed properties.
-        server: The client and the probes' results. The engine shuts down `server.grammar_threads` when it closes.
+        server: The HTTP client, the model's name on the server, and the capabilities that were probed at startup. The
+            engine shuts down `server.grammar_threads` when it closes.
         warmup_timeout_s: The limit for each test prompt of the warm-up.
     """
 
@@ -127,8 +127,8 @@ class RemoteEngine:
         chunk_tokens = self._chunking.chunk_tokens
         rank_count = server.capabilities.ranks
         cache_tokens = server.capabilities.cache_tokens
-        capacity = DEFAULT_CHUNKS if cache_tokens is None else cache_tokens // chunk_tokens
-        self._prefixes = RecentPrefixes(info.model.fingerprint, chunk_tokens, capacity, rank_count)
+        capacity_chunks = DEFAULT_CHUNKS if cache_tokens is None else cache_tokens // chunk_tokens
+        self._prefixes = RecentPrefixes(info.model.fingerprint, chunk_tokens, capacity_chunks, rank_count)
         self._costs = StepCosts(info.max_num_batched_tokens)
         self._ranks = Ranks(rank_count, info.lanes // rank_count, self._prefixes, self._costs)
 
@@ -139,8 +139,7 @@ class RemoteEngine:
 
         self._sink: EventSink = lambda _: None
         self._events: list[EngineEvent] = []  # The next batch for the sink.
-        self._monitor: asyncio.Task[None] | None = None  # Starts a health check every second.
-        self._health_check: asyncio.Task[None] | None = None  # The latest check.
+        self._health = HealthMonitor(self._client, self._on_server_down)
         self._closing = False
 
     # --- Lifecycle ---
@@ -150,17 +149,17 @@ class RemoteEngine:
 
     def start(self, sink: EventSink) -> None:
         self._sink = sink
-        self._monitor = spawn(self._watch_health(), "vLLM server's health")
+        self._health.start()
 
     async def warm_up(self) -> None:
         """Measure a first prefill rate and decode step. Every rank takes part, so that a hung rank fails startup."""
         self._costs.warming_up = True
         for rank in self._ranks.all:
             for _ in range(_WARMUP_RUNS):
-                await self._measure(rank)
+                await self._time_test_prompt(rank)
         self._costs.warming_up = False
 
-    async def _measure(self, rank: Rank) -> None:
+    async def _time_test_prompt(self, rank: Rank) -> None:
         """Time one answer to a prompt that no tenant can reuse."""
         vocab = self._info.model.vocab_size
         length = min(_WARMUP_PROMPT_TOKENS, self._info.model.max_context // 2)
@@ -195,9 +194,7 @@ class RemoteEngine:
 
     async def aclose(self) -> None:
         self._closing = True
-        tasks: list[asyncio.Task[object]] = [task for task in (self._monitor, self._health_check) if task is not None]
-        for task in tasks:
-            task.cancel()
+        tasks = self._health.cancel()
         for job in self._jobs.values():
             if job.task is not None:
                 self.cancel(job.assignment)
@@ -206,6 +203,10 @@ class RemoteEngine:
             await asyncio.wait(tasks)
         self._flush()
         self._server.grammar_threads.shutdown(wait=False, cancel_futures=True)
+
+    def _on_server_down(self) -> None:
+        self._emit(EngineFailed())
+        self._flush()
 
     # --- Requests ---
 
@@ -229,13 +230,13 @@ class RemoteEngine:
         with suppress(IdentityError):  # For a malformed salt, `owner` stays empty.
             job.owner = tenancy.owner(request.tenant_salt or _NO_TENANT_SALT)
         job.salt_suffix = self._salt_suffixes.get(job.owner, "")
-        job.chunks = self._chunks(request, request.tokens)
+        job.chunks = self._hash_chunks(request, request.tokens)
 
         # The job has no rank yet, so assume the rank with the longest prefix.
         cached_tokens = max(self._prefixes.cached_tokens(rank.number, job.chunks) for rank in self._ranks.all)
-        self._expect_prefix(job, cached_tokens)
-        self._reserved_pages += self._pages(len(request.tokens) + request.max_new_tokens)
-        return Reservation(job.expected_cached, chunks_to_restore=())
+        job.expect_cached_prefix(cached_tokens, self._costs)
+        self._reserved_pages += self._pages_for(len(request.tokens) + request.max_new_tokens)
+        return Reservation(job.expected_cached_tokens, chunks_to_restore=())
 
     def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
         """Do nothing, because the server manages its own KV cache and never waits for a reservation."""
@@ -244,10 +245,10 @@ class RemoteEngine:
         job = self._jobs[assignment]
         now = time.monotonic()
         rank = self._ranks.choose(job, now)
-        self._expect_prefix(job, self._ranks.cached_tokens(rank, job))
-        rank.add(job, now)
+        job.expect_cached_prefix(self._ranks.cached_tokens(rank, job), self._costs)
+        rank.add(job, now)  # This also sets `job.rank` and `job.submitted_at`.
 
-        stream_interval = math.ceil(self._ranks.running_jobs / _EVENTS_PER_STEP)
+        stream_interval = math.ceil(self._ranks.running_jobs / _MAX_SERVER_EVENTS_PER_STEP)
         job.answer = Answer(self._server, job.request, self._rank_header(rank), job.salt_suffix, stream_interval)
         job.task = spawn(self._run(job, rank, job.answer), "remote job")
         # A task that is cancelled before it starts runs none of its code, so a callback emits `JobEnded`.
@@ -267,10 +268,10 @@ class RemoteEngine:
     def release(self, assignment: AssignmentId) -> Sequence[CheckpointRange]:
         job = self._jobs.pop(assignment)
         request = job.request
-        self._reserved_pages -= self._pages(len(request.tokens) + request.max_new_tokens)
+        self._reserved_pages -= self._pages_for(len(request.tokens) + request.max_new_tokens)
         if job.output:
             computed_tokens = request.tokens + job.output[:-1]  # The last token has no KV cache.
-            self._remember(job, self._chunks(request, computed_tokens, known=job.chunks))
+            self._record_cached_chunks(job, self._hash_chunks(request, computed_tokens, known=job.chunks))
         return ()
 
     def purge(self, owner: str) -> Collection[AssignmentId]:
@@ -279,14 +280,7 @@ class RemoteEngine:
         self._prefixes.purge(owner)
         return [job.assignment for job in self._jobs.values() if job.owner == owner]
 
-    def _expect_prefix(self, job: Job, cached_tokens: int) -> None:
-        """Record the prefix that the server has probably cached for a job, and predict the prefill of the rest."""
-        # The last token is always computed, and so is the whole prompt if its logprobs are requested.
-        max_reusable_tokens = max(0, job.request.max_cached_tokens)
-        job.expected_cached = min(cached_tokens, max_reusable_tokens)
-        job.prefill_ms = self._costs.prefill_ms(job.expected_cached, len(job.request.tokens))
-
-    def _remember(self, job: Job, chunks: Sequence[chains.Node]) -> None:
+    def _record_cached_chunks(self, job: Job, chunks: Sequence[chains.Node]) -> None:
         """Record that a job's rank has cached these chunks, unless the tenant was purged after the job arrived."""
         assert job.rank is not None
         if job.salt_suffix == self._salt_suffixes.get(job.owner, ""):
@@ -298,8 +292,8 @@ class RemoteEngine:
         """Predict the wait on an average rank, because a request's prefix may tie it to any of them."""
         now = time.monotonic()
         ranks = self._ranks.all
-        waiting = [job for job in self._jobs.values() if job.task is None]  # Reserved, but not submitted.
-        prefill_ms = sum(rank.prefill_backlog_ms(now) for rank in ranks) + sum(job.prefill_ms for job in waiting)
+        unsubmitted = [job for job in self._jobs.values() if job.task is None]
+        prefill_ms = sum(rank.prefill_backlog_ms(now) for rank in ranks) + sum(job.prefill_ms for job in unsubmitted)
 
         # Simulate one rank with its share of the jobs, because simulating thousands of jobs would slow each offer. With
         # 4 ranks, that share is the jobs at the indices 3, 7, 11 and so on.
@@ -307,14 +301,14 @@ class RemoteEngine:
         running = [job for rank in ranks for job in rank.jobs]
         steps = steps_until_free_lane(
             running=[job.predicted_tokens for job in running[every_nth]],
-            waiting=[job.predicted_tokens for job in waiting[every_nth]],
+            waiting=[job.predicted_tokens for job in unsubmitted[every_nth]],
             lanes=self._info.lanes // len(ranks),
         )
         return prefill_ms / len(ranks) + steps * self._costs.decode_ms(self._info.lanes)
 
     def stats(self) -> EngineStats:
         """Report enough pages for every request to fill the context, so that pages never limit routing."""
-        total = len(self._ranks.all) * _MAX_REQUESTS_PER_RANK * self._pages(self._info.model.max_context)
+        total = len(self._ranks.all) * _MAX_REQUESTS_PER_RANK * self._pages_for(self._info.model.max_context)
         pages = Pages(total, free=max(0, total - self._reserved_pages), reserved=self._reserved_pages)
         groups = {self._info.layout.groups[0].name: pages}
         return EngineStats(
@@ -340,11 +334,11 @@ class RemoteEngine:
     def inflight_prefixes(self) -> Sequence[Resident]:
         return ()
 
-    # --- KV cache transfer: no reservation lists chunks to restore, and no range is ever announced ---
+    # --- KV cache transfer: these are stubs, because this engine neither restores nor checkpoints ---
 
     @property
     def load_meter(self) -> CostMeter:
-        return CostMeter(ReadCost(latency_ms=0.0, bytes_per_ms=1.0))
+        return CostMeter(ReadCost(latency_ms=0.0, bytes_per_ms=1.0))  # Arbitrary, because nothing is loaded.
 
     def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
         return ()
@@ -353,7 +347,7 @@ class RemoteEngine:
         raise RuntimeError("the remote engine cannot load KV cache")
 
     def finish_load(self, assignment: AssignmentId, end: int) -> int:
-        return self._jobs[assignment].expected_cached
+        return self._jobs[assignment].expected_cached_tokens
 
     async def allocate_host_memory(self, size: int) -> memoryview:
         raise NotImplementedError("a remote server's KV cache cannot be copied")
@@ -371,17 +365,18 @@ class RemoteEngine:
 
     async def _run(self, job: Job, rank: Rank, answer: Answer) -> JobEnded:
         """Generate a job's answer, and return its last event."""
-        self._emit(JobStarted(job.assignment, job.expected_cached))
+        self._emit(JobStarted(job.assignment, job.expected_cached_tokens))
         try:
             reason = await answer.generate(partial(self._on_tokens, job, rank, answer))
         except InvalidJobError as error:
             return JobEnded.from_error(job.assignment, error)
         except ServerError as error:
-            # If the server is gone, routers must not spend the request's other attempts on this worker.
-            await self._check_health()
+            # If the server is down, stop the worker before this error is reported. Otherwise a router could spend the
+            # request's other attempts on this worker.
+            await self._health.check()
             return JobEnded.from_error(job.assignment, error)
 
-        cached_tokens = job.expected_cached if answer.cached_tokens is None else answer.cached_tokens
+        cached_tokens = job.expected_cached_tokens if answer.cached_tokens is None else answer.cached_tokens
         self._record_prefill(job, cached_tokens)
         return JobEnded(job.assignment, reason, cached_tokens=answer.cached_tokens)
 
@@ -400,7 +395,7 @@ class RemoteEngine:
         rank.record_tokens(job, len(event.tokens))
         if job in rank.prefilling:
             self._on_first_token(job, rank)
-        elif answer.requests == 1:  # The gaps between several HTTP requests would distort the step time.
+        elif answer.requests_sent == 1:  # The gaps between several HTTP requests would distort the step time.
             self._sample_decode_rate(job)
         self._emit(TokensGenerated(job.assignment, event.tokens, event.logprobs, event.prompt_logprobs))
 
@@ -415,9 +410,9 @@ class RemoteEngine:
 
         # Start the first measurement for `_sample_decode_rate`.
         job.decode_sample_started_at = now
-        job.decode_sample_start = len(job.output)
+        job.output_before_decode_sample = len(job.output)
         rank.finish_prefill(job, now)
-        self._remember(job, job.chunks)
+        self._record_cached_chunks(job, job.chunks)
 
         # The cache hits are not known yet. `JobEnded` reports them.
         self._emit(
@@ -431,7 +426,7 @@ class RemoteEngine:
 
     def _sample_decode_rate(self, job: Job) -> None:
         """Record the mean gap between a job's tokens as the time of a decode step, once there are enough tokens."""
-        count = len(job.output) - job.decode_sample_start
+        count = len(job.output) - job.output_before_decode_sample
         if count < _DECODE_SAMPLE_TOKENS:
             return
         now = time.monotonic()
@@ -439,7 +434,7 @@ class RemoteEngine:
         batch_size = next_power_of_two(self._ranks.decoding_jobs)
         self._costs.record(1e3 * (now - job.decode_sample_started_at) / count, decodes=batch_size)
         job.decode_sample_started_at = now
-        job.decode_sample_start = len(job.output)
+        job.output_before_decode_sample = len(job.output)
 
     def _record_prefill(self, job: Job, cached_tokens: int) -> None:
         """Count a finished job's computed prompt tokens, and learn the prefill rate if its time is representative."""
@@ -459,7 +454,7 @@ class RemoteEngine:
         return rank.number if len(self._ranks.all) > 1 else None
 
     def _emit(self, event: EngineEvent) -> None:
-        """Batch the events of one iteration of the event loop, which mostly come from one step of the server."""
+        """Queue an engine event. The sink gets one batch per loop iteration, mostly from one step of the server."""
         if not self._events:
             asyncio.get_running_loop().call_soon(self._flush)
         self._events.append(event)
@@ -470,7 +465,7 @@ class RemoteEngine:
         if events:
             self._sink(events)
 
-    def _chunks(
+    def _hash_chunks(
         self, request: GenerationRequest, tokens: Sequence[int], known: Sequence[chains.Node] = ()
     ) -> list[chains.Node]:
         """Hash the full chunks of `tokens`. `known` holds its first chunks, if they are already hashed."""
@@ -482,35 +477,5 @@ class RemoteEngine:
         except IdentityError:  # An invalid request fails when it is submitted.
             return []
 
-    def _pages(self, tokens: int) -> int:
+    def _pages_for(self, tokens: int) -> int:
         return math.ceil(tokens / self._info.page_size)
-
-    # --- The server's health ---
-
-    async def _watch_health(self) -> None:
-        while True:
-            await asyncio.sleep(_HEALTH_INTERVAL_S)
-            await self._check_health()
-
-    async def _check_health(self) -> None:
-        """Stop the worker if the server is down. Hundreds of streams fail at once, so they share one check."""
-        if self._health_check is None or self._health_check.done():
-            self._health_check = spawn(self._run_health_check(), "health check")
-        await asyncio.wait({self._health_check})
-
-    async def _run_health_check(self) -> None:
-        """Request /health a few times. If all attempts fail, report the engine as failed, which stops the worker."""
-        for attempt in range(_HEALTH_ATTEMPTS):
-            await asyncio.sleep(attempt * _HEALTH_RETRY_S)
-            try:
-                response = await self._client.get("/health")
-                if response.is_success:
-                    return
-                problem = f"/health answers with status {response.status_code}"
-            except ServerError as error:
-                problem = str(error)
-
-        message = f"the vLLM server at {self._client.url} is down: {problem}; a restarted worker waits for it"
-        self._emit(EngineFailed())
-        self._flush()
-        report_crash("the engine failed", ServerError(message))

@@ -31,7 +31,7 @@ GRAMMAR_FLAG = """--structured-outputs-config '{"backend": "guidance", "enable_i
 
 _TOKENIZER_TEST_TEXT = "Seven wizards quickly judged 1984 boxes of frozen plums"
 _PROMPT_TOKENS = 8
-_SAMPLED_TOKENS = 6
+_SAMPLED_TOKENS = 6  # The length of the answer that `_draws_by_position` resumes.
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ async def find_model(client: Client, settings: WorkerSettings) -> ServedModel:
     If `engine_model` is set, only a model with that name matches. Otherwise the choice is the first of these:
 
     1. The model whose name is `served_model_name`.
-    2. If `model` was given, a model whose name or root has the same base name as `model` or as Segue's name for it.
+    2. If `model` was given, a model whose name or root has the same base name as `model` or `served_model_name`.
     3. If `model` was not given, the server's first model.
 
     Raises:
@@ -87,7 +87,7 @@ async def find_model(client: Client, settings: WorkerSettings) -> ServedModel:
     """
     models = await _list_models(client, settings.startup_wait_s)
 
-    # `wanted` is only for the error message.
+    # `matches` is in order of preference. `wanted` is only for the error message.
     if settings.engine_model:
         wanted = settings.engine_model
         matches = [model for model in models if model.name == settings.engine_model]
@@ -133,10 +133,10 @@ async def _list_models(client: Client, wait_s: float) -> list[ServedModel]:
         )
 
     try:
-        cards = {card["id"]: card for card in response.json()["data"]}
+        entries = {entry["id"]: entry for entry in response.json()["data"]}
         models = []
-        for name, card in cards.items():
-            base = cards[card.get("parent") or name]  # A LoRA adapter has its parent's files and context length.
+        for name, entry in entries.items():
+            base = entries[entry.get("parent") or name]  # A LoRA adapter has its parent's files and context length.
             models.append(ServedModel(name, root=str(base["root"]), max_context=int(base["max_model_len"])))
     except (ValueError, LookupError, TypeError, AttributeError):
         models = []
@@ -170,7 +170,7 @@ class Prober:
             if not health.is_success:
                 raise ServerError(f"/health answers with status {health.status_code}")
             await self._check_tokenizer()
-            events = await self._run(self._request(Sampling(), new_tokens=1))
+            events = await self._generate(self._test_request(Sampling(), new_tokens=1))
             usage_event = events[-1]
             return Capabilities(
                 version=await self._version(),
@@ -188,7 +188,7 @@ class Prober:
                 remedy="see its log; it must be vLLM 0.32 or later, without --tokens-only or --skip-tokenizer-init",
             ) from error
 
-    def _request(self, sampling: Sampling, new_tokens: int) -> GenerationRequest:
+    def _test_request(self, sampling: Sampling, new_tokens: int) -> GenerationRequest:
         """Build a request with a fixed prompt of random tokens, after which many continuations are likely."""
         ordinary_ids = range(self._vocab // 4, self._vocab // 2)  # Special tokens are at a vocabulary's ends.
         prompt = random.Random(0).choices(ordinary_ids, k=_PROMPT_TOKENS)  # noqa: S311
@@ -202,7 +202,7 @@ class Prober:
             sampling=sampling,
         )
 
-    async def _run(self, request: GenerationRequest) -> list[CompletionEvent]:
+    async def _generate(self, request: GenerationRequest) -> list[CompletionEvent]:
         body = request_body(request, self._vocab, seeded=True) | {"model": self._model}
         async with asyncio.timeout(self._timeout_s):
             stream = self._client.complete(body)
@@ -217,7 +217,7 @@ class Prober:
 
         Text is compared instead of ids, because the server's tokenizer class may add tokens or a space of its own.
         """
-        body = request_body(self._request(Sampling(), new_tokens=1), self._vocab, seeded=False)
+        body = request_body(self._test_request(Sampling(), new_tokens=1), self._vocab, seeded=False)
         body |= {"model": self._model, "prompt": _TOKENIZER_TEST_TEXT}
         async with asyncio.timeout(self._timeout_s):
             events = [event async for event in self._client.complete(body)]
@@ -234,36 +234,39 @@ class Prober:
     async def _follows_grammars(self) -> bool:
         """Return whether the server obeys a grammar that forces three arbitrary tokens.
 
-        It may fail for two reasons. A reasoning parser applies a grammar only after the model's reasoning. And on vLLM
-        0.32, an earlier request may have chosen a grammar backend other than llguidance.
+        It may fail for two reasons. A server with a reasoning parser applies a grammar only after the model's
+        reasoning. And vLLM 0.32 keeps the first grammar backend that any request has used, which may not be llguidance.
         """
-        start = self._vocab // 2
-        forced = (start + 2, start, start + 1)
+        base = self._vocab // 2
+        forced = (base + 2, base, base + 1)
+        stop_token = base + 3  # Any token that is not forced.
         # In llguidance's syntax, `<[7]>` matches the token with id 7.
         grammar = "start: " + " ".join(f"<[{token}]>" for token in forced)
-        request = replace(self._request(Sampling(grammar=grammar), new_tokens=len(forced)), stop_token_ids=(start + 3,))
+        request = self._test_request(Sampling(grammar=grammar), new_tokens=len(forced))
+        request = replace(request, stop_token_ids=(stop_token,))
         try:
-            return _tokens(await self._run(request)) == forced
+            return _tokens(await self._generate(request)) == forced
         except (ServerError, InvalidJobError):
             return False
 
     async def _draws_by_position(self) -> bool:
         """Sample an answer, resume it at each position, and return whether the same tokens come again.
 
-        A majority decides, because rounding in 16 bits can change a token even with the same random numbers.
+        An answer of 6 tokens is resumed 5 times, and 3 repeated tokens suffice. That is because rounding in 16 bits can
+        change a token even with the same random numbers.
         """
-        request = self._request(Sampling(temperature=2.0, seed=1), _SAMPLED_TOKENS)
-        answer = _tokens(await self._run(request))
+        request = self._test_request(Sampling(temperature=2.0, seed=1), _SAMPLED_TOKENS)
+        answer = _tokens(await self._generate(request))
         repeated = 0
         for index in range(1, len(answer)):
             resumed = replace(request, tokens=request.tokens + answer[:index], max_new_tokens=1)
-            if _tokens(await self._run(resumed)) == (answer[index],):
+            if _tokens(await self._generate(resumed)) == (answer[index],):
                 repeated += 1
         return repeated >= _SAMPLED_TOKENS / 2
 
     async def _takes_logit_bias(self) -> bool:
         try:
-            await self._run(self._request(Sampling(logit_bias=((self._vocab // 2, 1.0),)), new_tokens=1))
+            await self._generate(self._test_request(Sampling(logit_bias=((self._vocab // 2, 1.0),)), new_tokens=1))
         except InvalidJobError:
             return False
         return True

@@ -1,4 +1,4 @@
-"""Track the load of a server's data-parallel ranks, and choose the rank for each job. No I/O.
+"""Track the load of a server's data-parallel ranks, and choose the rank for each job. This module does no I/O.
 
 Each rank has a scheduler and a KV cache of its own, but all ranks die with their server. Routers therefore see one
 worker, which has the lanes and the prefixes of all ranks, and that worker chooses the rank. A server without data
@@ -48,17 +48,18 @@ class Job:
         owner: The tenant's owner id, or empty if its salt is invalid.
         salt_suffix: Appended to the tenant's cache salt. Each purge of the tenant changes it for later jobs.
         chunks: The hashed full chunks of the input.
-        expected_cached: The length of the prefix that the server has probably cached.
+        expected_cached_tokens: The length of the prefix that the server has probably cached.
         prefill_ms: The predicted time to prefill the rest of the input.
         rank: The rank that runs the job. This, `answer` and `task` are None until the job is submitted.
         answer: Sends the job's HTTP requests, and holds its output.
         task: Runs `answer`.
         has_no_prompt_ahead: Whether its rank had no other job in prefill when this job was submitted.
         unqueued_prefill_ms: The measured time to its first token, if it had no prompt ahead.
-        last_event: The number of the job's latest event with tokens. A rank numbers the events of all its jobs.
-        previous_event: The number of the job's event before that.
+        last_delivery: The serial number of the latest server-sent event that delivered tokens for this job. A rank
+            numbers the deliveries of all its jobs in order of arrival.
+        previous_delivery: The serial number of the job's delivery before that.
         decode_sample_started_at: When the current measurement of the decode rate began.
-        decode_sample_start: The length of the output at that time.
+        output_before_decode_sample: The length of the output at that time.
     """
 
     assignment: AssignmentId
@@ -66,7 +67,7 @@ class Job:
     owner: str = ""
     salt_suffix: str = ""
     chunks: Sequence[Node] = ()
-    expected_cached: int = 0
+    expected_cached_tokens: int = 0
     prefill_ms: float = 0.0
     rank: Rank | None = None
     answer: Answer | None = None
@@ -74,10 +75,10 @@ class Job:
     submitted_at: float = 0.0
     has_no_prompt_ahead: bool = False
     unqueued_prefill_ms: float | None = None
-    last_event: int = 0
-    previous_event: int = 0
+    last_delivery: int = 0
+    previous_delivery: int = 0
     decode_sample_started_at: float = 0.0
-    decode_sample_start: int = 0
+    output_before_decode_sample: int = 0
 
     @property
     def output(self) -> Sequence[int]:
@@ -85,13 +86,20 @@ class Job:
 
     @property
     def requested_at(self) -> float:
-        """When its current request was sent to the server."""
+        """When the latest HTTP request of its answer was sent. An answer can take several."""
         return self.answer.requested_at if self.answer else 0.0
 
     @property
     def predicted_tokens(self) -> int:
         """The number of further output tokens to expect."""
         return self.request.predicted_tokens(len(self.output))
+
+    def expect_cached_prefix(self, cached_tokens: int, costs: StepCosts) -> None:
+        """Set `expected_cached_tokens` and `prefill_ms`, given the prefix that the server has probably cached."""
+        # The last token is always computed, and so is the whole prompt if its logprobs are requested.
+        max_reusable_tokens = max(0, self.request.max_cached_tokens)
+        self.expected_cached_tokens = min(cached_tokens, max_reusable_tokens)
+        self.prefill_ms = costs.prefill_ms(self.expected_cached_tokens, len(self.request.tokens))
 
 
 class Rank:
@@ -116,11 +124,11 @@ class Rank:
         self.last_prefill_end = 0.0
         self._prefill_ms = 0.0  # The sum over `prefilling` of the predicted times.
         self._prefilling_chunks: Counter[str] = Counter()  # How many jobs in `prefilling` have each chunk hash.
-        self._events = 0  # The events with tokens so far.
+        self._deliveries = 0  # The server-sent events with tokens so far.
         self._next_token_call: PendingCall | None = None
 
     def add(self, job: Job, now: float) -> None:
-        """Assign a submitted job to this rank. It counts as prefilling until `finish_prefill`."""
+        """Assign a job to this rank, and record that in the job too. It counts as prefilling until `finish_prefill`."""
         job.rank = self
         job.submitted_at = now
         job.has_no_prompt_ahead = not self.prefilling
@@ -154,11 +162,11 @@ class Rank:
                 del self._prefilling_chunks[chunk.hash]
 
     def record_tokens(self, job: Job, count: int) -> None:
-        """Record an event with tokens for one of its jobs."""
+        """Record that the server has delivered `count` tokens for a job, and give that delivery a serial number."""
         self.context_tokens += count
-        self._events += 1
-        job.previous_event = job.last_event
-        job.last_event = self._events
+        self._deliveries += 1
+        job.previous_delivery = job.last_delivery
+        job.last_delivery = self._deliveries
         self._next_token_call = None
 
     def prefill_backlog_ms(self, now: float) -> float:
@@ -173,7 +181,7 @@ class Rank:
         prefill_started_at = max(self.last_prefill_end, oldest_job.submitted_at)
         return max(0.0, self._prefill_ms - 1e3 * (now - prefill_started_at))
 
-    def prefilling_tokens(self, chunks: Sequence[Node]) -> int:
+    def inflight_prefix_tokens(self, chunks: Sequence[Node]) -> int:
         """Return the length of the longest prefix of a sequence that the rank is about to compute."""
         return prefix_tokens(chunks, self._prefilling_chunks)
 
@@ -194,12 +202,12 @@ class Rank:
         vLLM preempts its latest request first, and continues it before any later request. So the job cannot have been
         preempted if a later request is still generating.
 
-        Suppose that the job's last event has the number 10. A later request's event 11 proves nothing, because it may
-        come from the same step. Once that request has a second event, such as 14, it has run a step without the job.
-        Its `previous_event` is then 11, which is above 10.
+        Suppose that the job's last delivery has the number 10. A later request's delivery 11 proves nothing, because it
+        may come from the same step. Once that request has a second delivery, such as 14, it has run a step without the
+        job. Its `previous_delivery` is then 11, which is above 10.
         """
         later_jobs = (other for other in self.jobs if other.requested_at > job.requested_at)
-        return not any(other.previous_event > job.last_event for other in later_jobs)
+        return not any(other.previous_delivery > job.last_delivery for other in later_jobs)
 
 
 class Ranks:
@@ -228,7 +236,10 @@ class Ranks:
         return sum(len(rank.jobs) - len(rank.prefilling) for rank in self.all)
 
     def choose(self, job: Job, now: float) -> Rank:
-        """Return the rank on which a job costs least. Ties go round robin, so that all ranks' caches are used."""
+        """Return the rank on which a job costs least.
+
+        Of ranks with equal costs, the one that has gone longest without a new job wins, so that all caches are used.
+        """
         if len(self.all) == 1:
             return self.all[0]
         return min(self.all, key=lambda rank: (self._cost_ms(rank, job, now), rank.last_submitted_at))
@@ -236,7 +247,7 @@ class Ranks:
     def cached_tokens(self, rank: Rank, job: Job) -> int:
         """Return how many of a job's tokens a rank has cached, or will have once its earlier prompts are computed."""
         already_cached = self._prefixes.cached_tokens(rank.number, job.chunks)
-        return max(already_cached, rank.prefilling_tokens(job.chunks))
+        return max(already_cached, rank.inflight_prefix_tokens(job.chunks))
 
     def _cost_ms(self, rank: Rank, job: Job, now: float) -> float:
         """Compute the formula in the module's docstring."""

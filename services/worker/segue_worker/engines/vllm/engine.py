@@ -15,16 +15,22 @@ A reservation pins the cached prefix in vLLM's prefix cache, and a restore adds 
 like any request with a cache hit. A restore that fails therefore costs only the prefill that it would have saved.
 
 Between `submit` and QUEUED, a job may wait in two more stages: AWAITING_RESTORE while another job restores the same
-prefix, and FETCHING while its images are read. A job is `active` until it is RELEASING. Its positions are:
+prefix, and FETCHING while its images are read. `job.advance` enters a stage, and cancels the timer or the task of such
+a wait. A job is `active` until it is RELEASING. These of its fields count tokens:
 
     computed          the tokens whose KV cache is on the device
-    start             where its prefill began, or is expected to begin
+    start             where its prefill began, or until then the best estimate of that position
     reusable_tokens   the longest cache hit that it could use, which never includes its last input token
+    shared_tokens     the prefix that earlier requests have computed too, on any worker, such as a system prompt
     output_tokens     the new tokens that its reservation covers
-    indexed_pages     how many of its pages are in the `PrefixTree`
 
-The host knows pages by key, a hash of all tokens up to the page's end. `PrefixTree.extend` and `announce_end` update
-the tree, and return the ranges that need a checkpoint. The worker then calls `capture` to copy each into the RAM tier.
+The host knows pages by key, a hash of all tokens up to the page's end. To continue from a position, a job needs all
+earlier pages of a full-attention layer group, but only the last window of any other group. `layout.needed` returns
+these positions, as one `GroupRange` for each group.
+
+`PrefixTree.extend` adds a job's new pages to the tree, and counts them in `job.indexed_pages`. It returns the chunks
+that need a checkpoint, and `announce_end` does that for a job's tail or its last window. The worker then calls
+`capture` to copy each into the RAM tier.
 """
 
 from __future__ import annotations
@@ -39,11 +45,11 @@ from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+from segue.continuation import tenancy
 from segue.continuation.chain import chunk_hashes, root
 from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
-from segue.continuation.tenancy import owner
-from segue.images import find_image_spans
+from segue.images import ImageSpan, find_image_spans
 from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import (
     AssignmentId,
@@ -81,7 +87,7 @@ from segue_worker.engines.base import (
     ResidencyUpdate,
     TokensGenerated,
 )
-from segue_worker.engines.costs import WARMUP_NEW_TOKENS, StepCosts, measure_steps
+from segue_worker.engines.costs import StepCosts
 from segue_worker.engines.vllm.connection import EngineFailedError, HostConnection
 from segue_worker.engines.vllm.copies import Copier
 from segue_worker.engines.vllm.host import protocol
@@ -92,14 +98,15 @@ from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.prefixes import PrefixTree
 from segue_worker.engines.vllm.process import HostProcess
 from segue_worker.engines.vllm.timing import predict_queue_ms, record_step
+from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS, measure_steps
 from segue_worker.paging.admission import chain_matches
 from segue_worker.read_cost import CostMeter
 
 log = get_logger(__name__)
 
 _WARMUP_LANES = 8
-_DEFERRED = (JobStage.AWAITING_RESTORE, JobStage.FETCHING)  # Submitted by the worker, but not to the host yet.
-_IN_VLLM = (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING)
+_DEFERRED_STAGES = (JobStage.AWAITING_RESTORE, JobStage.FETCHING)  # Submitted by the worker, but not to the host yet.
+_STAGES_IN_VLLM = (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING)
 
 
 class VllmEngine(Engine):
@@ -133,11 +140,11 @@ class VllmEngine(Engine):
 
         # The keys of pages in vLLM's prefix cache derive from a secret. A purge gives its tenant a new secret.
         self._key_secret = secrets.token_bytes(protocol.KEY_BYTES)
-        self._purged_secrets: dict[str, bytes] = {}  # By owner.
+        self._secrets_after_purge: dict[str, bytes] = {}  # By owner.
         self._job_ids = itertools.count(1)
         # A job is in the first map until the worker releases it, and in the second until the host does.
-        self._assignments: dict[AssignmentId, Job] = {}
-        self._jobs: dict[int, Job] = {}
+        self._jobs_by_assignment: dict[AssignmentId, Job] = {}
+        self._jobs_by_id: dict[int, Job] = {}
 
     # --- Lifecycle ---
 
@@ -176,7 +183,7 @@ class VllmEngine(Engine):
             for index in range(size):
                 assignment = AssignmentId(f"warm-up {index}", 1)
                 salt = secrets.token_hex(32)
-                # One job samples with a seed, because vLLM's own warm-up covers only unseeded sampling.
+                # One job has a temperature, because Segue seeds all sampling and vLLM's own warm-up uses no seed.
                 sampling = Sampling(temperature=0.7 if index == 1 else 0.0)
                 request = GenerationRequest(
                     request_id="warm-up",
@@ -190,7 +197,7 @@ class VllmEngine(Engine):
                 self.reserve(assignment, request)
                 self.submit(assignment)
 
-        while self._assignments:
+        while self._jobs_by_assignment:
             result = await ended.get()
             if result.error:
                 raise StartError(f"vLLM cannot run a test prompt ({result.error})", remedy="see its output above")
@@ -213,11 +220,11 @@ class VllmEngine(Engine):
     def _end_all_jobs(self, error: str = "") -> None:
         """End the submitted jobs of a host that is gone, as cancelled unless there is an `error`."""
         events: list[EngineEvent] = []
-        for job in list(self._jobs.values()):
-            if job.stage in (*_DEFERRED, *_IN_VLLM):
+        for job in list(self._jobs_by_id.values()):
+            if job.stage in (*_DEFERRED_STAGES, *_STAGES_IN_VLLM):
                 job.result = JobEnded(job.assignment, error=error, cancelled=not error)
             if job.stage not in (JobStage.RESERVED, JobStage.RESTORING):
-                events += self._on_released(job)
+                events += self._finish_release(job)
         if events:
             self._sink(events)
 
@@ -238,18 +245,20 @@ class VllmEngine(Engine):
         job = self._create_job(assignment, request, output_tokens, shared_tokens)
 
         # Prefill will start after the cached prefix, or after a longer one that another job is about to compute.
-        cached = self._cached_tokens(job)
+        cached = self._current_cache_hit(job)
         job.computed = cached
-        job.start = max([cached, *(job.tokens_shared_with(other) for other in self._jobs.values() if other.active)])
-        expected_start = min(job.page_start(min_cached_tokens), job.reusable_tokens)
-        if job.start < expected_start:
+        inflight_prefixes = (job.tokens_shared_with(other) for other in self._jobs_by_id.values() if other.active)
+        job.start = max([cached, *inflight_prefixes])
+        # The router has chosen this worker for a prefix of `min_cached_tokens`, of which only whole pages can be used.
+        required_start = min(job.page_start(min_cached_tokens), job.reusable_tokens)
+        if job.start < required_start:
             raise AdmissionError(
                 DeclineReason.PREFIX_GONE, f"expected {min_cached_tokens} cached tokens, but found {cached}"
             )
 
         self._ledger.reserve(job.id, len(request.tokens) + job.output_tokens, job.keys_between(0, cached))
-        self._assignments[assignment] = job
-        self._jobs[job.id] = job
+        self._jobs_by_assignment[assignment] = job
+        self._jobs_by_id[job.id] = job
         if cached:
             self._pin_prefix(job)
 
@@ -260,42 +269,42 @@ class VllmEngine(Engine):
         return Reservation(cached, chunks, job.chunk_hashes)
 
     def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
-        job = self._assignments.get(assignment)
+        job = self._jobs_by_assignment.get(assignment)
         if job and job.active and output_tokens > job.output_tokens:
             self._ledger.grow(job.id, len(job.request.tokens) + output_tokens)
             job.output_tokens = output_tokens
-            if job.stage in _IN_VLLM:
+            if job.stage in _STAGES_IN_VLLM:
                 self._host.send(protocol.Grow(job.id, output_tokens))
 
     def submit(self, assignment: AssignmentId) -> None:
-        job = self._assignments[assignment]
-        if self._awaits_restore(job):
+        job = self._jobs_by_assignment[assignment]
+        if self._should_await_restore(job):
             # Storage may be slow, so wait only as long as computing the prefix would take.
             timeout_s = (self.queue_ms() + self._costs.prefill_ms(job.computed, job.start)) / 1e3
             job.stage = JobStage.AWAITING_RESTORE
-            job.restore_wait_timer = self._event_loop.call_later(timeout_s, self._enqueue, job)
+            job.restore_wait_timer = self._event_loop.call_later(timeout_s, self._pass_to_host, job)
         else:
-            self._enqueue(job)
+            self._pass_to_host(job)
 
     def cancel(self, assignment: AssignmentId) -> None:
-        job = self._assignments.get(assignment)
-        if job and job.stage in _DEFERRED:
-            self._free_blocks(job, JobEnded(assignment, cancelled=True))
-        elif job and job.stage in _IN_VLLM:
+        job = self._jobs_by_assignment.get(assignment)
+        if job and job.stage in _DEFERRED_STAGES:
+            self._begin_release(job, JobEnded(assignment, cancelled=True))
+        elif job and job.stage in _STAGES_IN_VLLM:
             self._host.send(protocol.Cancel(job.id))
 
     def release(self, assignment: AssignmentId) -> Sequence[CheckpointRange]:
-        job = self._assignments.pop(assignment)
+        job = self._jobs_by_assignment.pop(assignment)
         if job.active:  # It was never submitted.
-            self._free_blocks(job, result=None)
+            self._begin_release(job, result=None)
             self._start_jobs_awaiting_restore()
         return self._prefixes.announce_end(job)
 
     def purge(self, owner: str) -> Collection[AssignmentId]:
         # vLLM knows blocks only by their page keys, so new keys put the old blocks out of reach until it evicts them.
-        self._purged_secrets[owner] = secrets.token_bytes(protocol.KEY_BYTES)
+        self._secrets_after_purge[owner] = secrets.token_bytes(protocol.KEY_BYTES)
         self._prefixes.purge(owner)
-        jobs = [job for job in self._assignments.values() if job.owner == owner]
+        jobs = [job for job in self._jobs_by_assignment.values() if job.owner == owner]
         for job in jobs:
             job.purged = True
         return [job.assignment for job in jobs]
@@ -306,7 +315,7 @@ class VllmEngine(Engine):
         layout = self._info.layout
         root_hash = root(self._info.model.fingerprint, request.tenant_salt, layout.chunking)
         hashes = chunk_hashes(root_hash, request.tokens, layout.chunking)
-        secret = self._purged_secrets.get(owner(request.tenant_salt), self._key_secret)
+        secret = self._secrets_after_purge.get(tenancy.owner(request.tenant_salt), self._key_secret)
         return Job(
             id=next(self._job_ids),
             assignment=assignment,
@@ -316,39 +325,46 @@ class VllmEngine(Engine):
             page_size=self._info.page_size,
             chunking=layout.chunking,
             shared_tokens=shared_tokens,
-            window_interval=answer_interval(layout),
+            window_interval=answer_interval(layout),  # Tokens between the windows that its answer stores.
             chunk_hashes=hashes,
-            keys=self._prefixes.known_keys(hashes),
+            keys=self._prefixes.known_keys(hashes),  # `Job` computes the remaining page keys.
             output_tokens=output_tokens,
         )
 
-    def _cached_tokens(self, job: Job) -> int:
+    def _current_cache_hit(self, job: Job) -> int:
         """Return the length of the cache hit that the job would get now."""
         return self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
 
     def _pin_prefix(self, job: Job) -> None:
         """Have the host protect from eviction the pages that the job needs to continue from `job.computed`."""
         pages = {part.group: job.keys_between(part.start, part.end) for part in self._info.layout.needed(job.computed)}
-        job.known_to_host = True
+        job.known_to_host = True  # From its first command on, the host has state that only a `Release` frees.
         self._host.send(protocol.Pin(job.id, pages))
 
-    def _awaits_restore(self, job: Job) -> bool:
+    def _should_await_restore(self, job: Job) -> bool:
         """Return whether another job is restoring more of this one's prefix. vLLM itself shares running prefills."""
-        restoring = (other for other in self._jobs.values() if other.stage is JobStage.RESTORING and other is not job)
+        restoring = (
+            other for other in self._jobs_by_id.values() if other.stage is JobStage.RESTORING and other is not job
+        )
         return any(job.tokens_shared_with(other) > job.computed for other in restoring)
 
     def _start_jobs_awaiting_restore(self) -> None:
-        for job in list(self._jobs.values()):
-            if job.stage is JobStage.AWAITING_RESTORE and not self._awaits_restore(job):
-                self._enqueue(job)
+        for job in list(self._jobs_by_id.values()):
+            if job.stage is JobStage.AWAITING_RESTORE and not self._should_await_restore(job):
+                self._pass_to_host(job)
 
-    def _enqueue(self, job: Job) -> None:
-        """Pass a submitted job to the host, after the images that it needs."""
+    def _pass_to_host(self, job: Job) -> None:
+        """Send a submitted job to the host, or start a task that first sends its images. Fail it without a host."""
         if self._host.closed:
-            self._free_blocks(job, JobEnded(job.assignment, error="vLLM has stopped; retry on another worker"))
+            self._begin_release(job, JobEnded(job.assignment, error="vLLM has stopped; retry on another worker"))
             return
 
-        digests = self._pin_for_images(job) if self._images else []
+        digests: list[str] = []
+        if self._images:
+            spans = find_image_spans(job.request.tokens)
+            self._extend_pinned_prefix(job, spans)
+            # An image inside the pinned prefix need not be fetched, and a repeated image is fetched once.
+            digests = list(dict.fromkeys(span.image.digest for span in spans if span.end > job.computed))
         if self._images and digests:
             job.advance(JobStage.FETCHING)
             job.image_task = spawn(self._submit_with_images(job, self._images, digests), name="a job's images")
@@ -360,22 +376,20 @@ class VllmEngine(Engine):
         job.known_to_host = True
         self._host.send(job.submit_command())
 
-    def _pin_for_images(self, job: Job) -> list[str]:
-        """Pin the prefix that other jobs have cached meanwhile, and return the digests of the images beyond it.
-
-        An image inside a pinned prefix need not be fetched.
-        """
-        spans = [span for span in find_image_spans(job.request.tokens) if span.end > job.computed]
+    def _extend_pinned_prefix(self, job: Job, spans: Sequence[ImageSpan]) -> None:
+        """Pin the prefix that other jobs have cached meanwhile and raise `job.computed`, if that saves an image."""
+        next_image = next((span for span in spans if span.end > job.computed), None)
         # With sliding windows, pinning a longer prefix also pins the window at its end. The reservation includes
         # one such window, which a restore may have used already.
         has_restored = any(job.loaded.values())
-        if spans and not has_restored:
-            cached = self._cached_tokens(job)
-            if cached >= spans[0].end:
-                job.start = max(job.start, cached)
-                job.computed = cached
-                self._pin_prefix(job)
-        return list(dict.fromkeys(span.image.digest for span in spans if span.end > job.computed))
+        if next_image is None or has_restored:
+            return
+
+        cached = self._current_cache_hit(job)
+        if cached >= next_image.end:
+            job.start = max(job.start, cached)
+            job.computed = cached
+            self._pin_prefix(job)
 
     async def _submit_with_images(self, job: Job, images: ImageFetcher, digests: Collection[str]) -> None:
         try:
@@ -391,7 +405,7 @@ class VllmEngine(Engine):
             result = JobEnded(job.assignment, error="the prompt's images are unavailable on this worker; retry")
         # If a read fails just as the job is cancelled, its error hides the cancellation, and the job has already ended.
         if job.active:
-            self._free_blocks(job, result)
+            self._begin_release(job, result)
 
     async def _send_image(self, job: Job, digest: str, data: bytes) -> None:
         await self._host.wait_until_idle()  # Other commands must not queue behind all the files of a prompt.
@@ -399,15 +413,18 @@ class VllmEngine(Engine):
             job.known_to_host = True
             self._host.send(protocol.ImageFile(job.id, digest, data))
 
-    def _free_blocks(self, job: Job, result: JobEnded | None) -> None:
-        """Have the host free a job's blocks, and only then emit `result`, so that the client's next request fits."""
+    def _begin_release(self, job: Job, result: JobEnded | None) -> None:
+        """Have the host free a job's blocks. `_finish_release` follows when it has, or at once if it has none.
+
+        Only then is `result` emitted, so that the client's next request fits.
+        """
         job.advance(JobStage.RELEASING)
         job.result = result
         if job.known_to_host and not self._host.closed:
             self._host.send(protocol.Release(job.id))
             return
 
-        events = self._on_released(job)
+        events = self._finish_release(job)
         if events:
             self._event_loop.call_soon(self._sink, events)  # The sink must not run inside a call from the worker.
 
@@ -417,47 +434,49 @@ class VllmEngine(Engine):
         if update.preemptions > self.last_update.preemptions:
             log.error("vLLM preempted a request despite its reservation; please report this", total=update.preemptions)
         self.last_update = update
-        new_pages = self._prefixes.apply(update.cached, update.evicted)
-        record_step(self._costs, update.events, self._jobs)
-        events = [translated for event in update.events for translated in self._on_event(event, new_pages)]
+        # The pages that are new in the prefix cache. `_on_prefilled` removes each one that it credits to a job.
+        uncredited_keys = self._prefixes.apply(update.cached, update.evicted)
+        record_step(self._costs, update.events, self._jobs_by_id)
+        events = [translated for event in update.events for translated in self._on_event(event, uncredited_keys)]
         if events:
             self._sink(events)
 
-    def _on_event(self, event: protocol.Event, new_pages: set[bytes]) -> Iterator[EngineEvent]:
+    def _on_event(self, event: protocol.Event, uncredited_keys: set[bytes]) -> Iterator[EngineEvent]:
         match event:
             case protocol.Sampled():
                 yield from self._on_sampled(event.outputs)
             case protocol.Prefilled():
-                yield from self._on_prefilled(self._jobs[event.job], event.end, new_pages)
+                yield from self._on_prefilled(self._jobs_by_id[event.job], event.end, uncredited_keys)
             case protocol.Started():
-                yield self._on_started(self._jobs[event.job], event.cached_tokens, event.shared_tokens)
+                yield self._on_started(self._jobs_by_id[event.job], event.cached_tokens, event.shared_tokens)
             case protocol.Ended():
-                job = self._jobs[event.job]
+                job = self._jobs_by_id[event.job]
                 result = JobEnded(
                     job.assignment, event.finish_reason, event.error, cancelled=event.cancelled, invalid=event.invalid
                 )
-                self._free_blocks(job, result)
+                self._begin_release(job, result)
             case protocol.Released():
-                yield from self._on_released(self._jobs[event.job])
+                yield from self._finish_release(self._jobs_by_id[event.job])
             case protocol.Stepped():
                 self._step_started_s = time.monotonic()
 
     def _on_started(self, job: Job, cached_tokens: int, shared_tokens: int) -> JobStarted:
         job.advance(JobStage.PREFILLING)
-        job.start = job.computed = cached_tokens
+        job.start = cached_tokens
+        job.computed = cached_tokens
         job.shared_tokens = max(shared_tokens, cached_tokens)
         self._ledger.start(job.id, job.keys_between(0, cached_tokens))
         self._step_started_s = time.monotonic()
         return JobStarted(job.assignment, cached_tokens)
 
-    def _on_prefilled(self, job: Job, end: int, new_pages: set[bytes]) -> Iterator[EngineEvent]:
+    def _on_prefilled(self, job: Job, end: int, uncredited_keys: set[bytes]) -> Iterator[EngineEvent]:
         if job.stage is not JobStage.PREFILLING or end <= job.computed:
             return  # vLLM is recomputing a job that it has preempted.
 
-        # If several jobs compute the same page, only the first job's copy enters the prefix cache. `new_pages` has the
-        # pages that this update has added to the cache, and that no job has been credited with yet.
-        first_copies = new_pages.intersection(job.keys_between(job.computed, end))
-        new_pages -= first_copies
+        # If several jobs compute the same page, only the first job's copy enters the prefix cache, where other jobs can
+        # share it. Remove that page from the caller's set, so that the update's later events cannot claim it too.
+        first_copies = uncredited_keys.intersection(job.keys_between(job.computed, end))
+        uncredited_keys.difference_update(first_copies)
         self._ledger.mark_cached(job.id, first_copies)
         self._ledger.advance(job.id, end, prefilling=end < len(job.tokens))
         job.computed = end
@@ -466,8 +485,9 @@ class VllmEngine(Engine):
             yield PrefillProgress(job.assignment, end)
         else:
             job.advance(JobStage.DECODING)
-            first_token_ms = self._costs.decode_ms(self._count(JobStage.DECODING))
-            # `tokens_ahead` are the tokens of other prompts that came first in this job's steps.
+            first_token_ms = self._costs.decode_ms(self._count_jobs(JobStage.DECODING))
+            # A step can prefill several prompts. `record_step` has counted in `tokens_ahead` the tokens of other
+            # prompts that came first in this job's steps, and their time counts as queueing.
             queued_ms = self._costs.prefill_ms(end - job.tokens_ahead, end)
             yield PrefillFinished(job.assignment, end - job.start, first_token_ms, queued_ms)
         yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
@@ -475,28 +495,30 @@ class VllmEngine(Engine):
     def _on_sampled(self, outputs: Sequence[protocol.Output]) -> Iterator[EngineEvent]:
         may_evict_windows = self._ledger.may_evict_windows
         for job_id, tokens, logprobs, prompt_logprobs in outputs:
-            job = self._jobs[job_id]
+            job = self._jobs_by_id[job_id]
             job.append(tokens)
             job.computed = len(job.tokens) - 1  # The next step computes the KV cache of the last token.
-            # vLLM can free a block of a window or of recurrent state only when the job moves to another page.
-            # It has done so if the new tokens reach back to the start of its current page.
-            has_entered_page = 0 < job.computed % job.page_size <= len(tokens)
+            # vLLM can free a block of a window or of recurrent state only when the job moves to another page. With
+            # pages of 16 and one new token, that is when `computed` becomes 17, 33, 49 and so on.
+            computed_in_page = job.computed % job.page_size
+            has_entered_page = 0 < computed_in_page <= len(tokens)
             if has_entered_page:
                 self._ledger.advance(job_id, job.computed, prefilling=False)
             yield TokensGenerated(job.assignment, tokens, logprobs, prompt_logprobs)
 
             chunks = self._prefixes.extend(job)
-            # The window at the last chunk is normally stored when the job ends. In a full cache it would be gone by
-            # then, so store it once for each new chunk. `early_window_chunks` records the chunk count of the last time.
+            # The window at the last chunk is normally stored when the job ends. If blocks are scarce, vLLM may have
+            # evicted it by then, so store it now. `early_window_chunks` ensures that this happens once for each chunk.
             indexed_chunks = job.indexed_pages * job.page_size // job.chunking.chunk_tokens
             if may_evict_windows and job.early_window_chunks < indexed_chunks:
                 job.early_window_chunks = indexed_chunks
                 chunks += self._prefixes.announce_end(job)
             yield from (RangeCompleted(job.assignment, chunk) for chunk in chunks)
 
-    def _on_released(self, job: Job) -> list[EngineEvent]:
+    def _finish_release(self, job: Job) -> list[EngineEvent]:
+        """End the reservation of a job that has no blocks in vLLM any more, and return its last event if it has one."""
         job.advance(JobStage.ENDED)
-        del self._jobs[job.id]
+        del self._jobs_by_id[job.id]
         self._ledger.release(job.id)
         return [job.result] if job.result else []
 
@@ -507,8 +529,8 @@ class VllmEngine(Engine):
         return self._copier.meter
 
     def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
-        job = self._assignments[assignment]
-        size = self._info.page_size
+        job = self._jobs_by_assignment[assignment]
+        page_size = self._info.page_size
         plan = []
         missing = self._missing_pages(job, chunks[-1].chunk.end)
         for entry in chunks:
@@ -516,40 +538,42 @@ class VllmEngine(Engine):
             end = entry.chunk.end
             ranges = []
             for group, indices in missing.items():
-                pages = indices.intersection(range(start // size, end // size))
+                pages = indices.intersection(range(start // page_size, end // page_size))
                 if pages:
-                    ranges.append(GroupRange(group, min(pages) * size, (max(pages) + 1) * size))
+                    ranges.append(GroupRange(group, min(pages) * page_size, (max(pages) + 1) * page_size))
             plan.append(ChunkLoad(entry, job.request.tokens[start:end], tuple(ranges)))
         return tuple(plan)
 
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
         if not chunk.ranges:
             return
-        job = self._assignments[assignment]
+        job = self._jobs_by_assignment[assignment]
         pages = {part.group: job.keys_between(part.start, part.end) for part in chunk.ranges}
-        counts = Counter({group: len(keys) for group, keys in pages.items()})
+        page_counts = Counter({group: len(keys) for group, keys in pages.items()})
 
         # Every loaded page stays pinned until the job starts, even if a later plan no longer needs it. So the ledger
         # must cover the finished loads (`job.loaded`), those under way (`job.loading`) and this one.
         loaded = Counter({group: len(indices) for group, indices in job.loaded.items()})
-        self._ledger.reserve_restored(job.id, loaded + job.loading + counts)
+        self._ledger.reserve_restored(job.id, loaded + job.loading + page_counts)
 
         async def copy() -> None:
             try:
                 await self._copier.load(job.id, pages, list(zip(chunk.ranges, objects, strict=True)))
             finally:
-                job.loading -= counts
+                job.loading -= page_counts
             for part in chunk.ranges:
                 job.loaded[part.group].update(range(part.start // job.page_size, part.end // job.page_size))
 
         job.known_to_host = True
-        job.loading += counts
+        job.loading += page_counts
         await run_to_completion(copy())
 
     def finish_load(self, assignment: AssignmentId, end: int) -> int:
-        job = self._assignments[assignment]
-        if job.page_start(end) > job.computed and not any(self._missing_pages(job, end).values()):
-            job.computed = job.page_start(end)
+        job = self._jobs_by_assignment[assignment]
+        restored_end = job.page_start(end)
+        # The restore counts only if no layer group lacks a page. Otherwise the job keeps the prefix that it had.
+        if restored_end > job.computed and not any(self._missing_pages(job, end).values()):
+            job.computed = restored_end
             self._prefixes.extend(job, restored=True)
         job.stage = JobStage.RESERVED
         job.start = job.computed
@@ -593,17 +617,19 @@ class VllmEngine(Engine):
 
     def queue_ms(self) -> float:
         step_elapsed_ms = (time.monotonic() - self._step_started_s) * 1e3
-        return predict_queue_ms(self._costs, self._jobs.values(), self._info.lanes, step_elapsed_ms)
+        return predict_queue_ms(self._costs, self._jobs_by_id.values(), self._info.lanes, step_elapsed_ms)
 
     def stats(self) -> EngineStats:
-        pool = self._ledger.pages(len(self._prefixes))
+        # All layer groups draw on one pool of blocks, so each reports the same numbers.
+        pool = self._ledger.pages(cached_pages=len(self._prefixes))
+        awaiting_growth = {job.assignment for job in self._jobs_by_id.values() if job.generated >= job.output_tokens}
         return EngineStats(
             pages={group.name: pool for group in self._info.layout.groups},
             evicted_pages={"capacity": self._prefixes.evicted_pages},
-            coalesced_jobs=self._count(JobStage.AWAITING_RESTORE),
-            fetching_jobs=self._count(JobStage.FETCHING),
+            coalesced_jobs=self._count_jobs(JobStage.AWAITING_RESTORE),
+            fetching_jobs=self._count_jobs(JobStage.FETCHING),
             fetched_images=self._images.fetched if self._images else 0,
-            delayed_jobs={job.assignment for job in self._jobs.values() if job.generated >= job.output_tokens},
+            delayed_jobs=awaiting_growth,
             preemptions=self.last_update.preemptions,
             prefilled_tokens=self.last_update.prefilled_tokens,
             draft_tokens=self.last_update.draft_tokens,
@@ -626,7 +652,7 @@ class VllmEngine(Engine):
         prefixes: dict[str, Resident] = {}
         size = self._info.layout.chunking.chunk_tokens
         # The job that has come furthest determines when a prefix arrives.
-        jobs = (job for job in self._jobs.values() if job.active and not job.purged)
+        jobs = (job for job in self._jobs_by_id.values() if job.active and not job.purged)
         for job in sorted(jobs, key=lambda job: -job.computed):
             for index in range(job.computed // size, len(job.chunk_hashes)):
                 digest = job.chunk_hashes[index]
@@ -636,12 +662,15 @@ class VllmEngine(Engine):
                     prefixes[digest] = Resident(digest, end, Tier.INFLIGHT, self._info.model.fingerprint, arrival_ms)
         return list(prefixes.values())
 
-    def _count(self, stage: JobStage) -> int:
-        return sum(job.stage is stage for job in self._jobs.values())
+    def _count_jobs(self, stage: JobStage) -> int:
+        return sum(job.stage is stage for job in self._jobs_by_id.values())
 
 
 def _chunks_to_restore(job: Job, chain: Sequence[ChunkEntry]) -> tuple[ChunkEntry, ...]:
-    """Return the offered chunks that add whole pages to a job's cached prefix, if they match its tokens."""
+    """Return the chunks of `chain` that add whole pages to a job's cached prefix, if they match its tokens.
+
+    `chain` has the stored chunks that the router has found for the prompt.
+    """
 
     def adds_pages(entry: ChunkEntry) -> bool:
         end = job.page_start(entry.chunk.end)

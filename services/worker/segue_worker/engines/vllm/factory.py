@@ -60,11 +60,15 @@ async def load_vllm_engine(settings: WorkerSettings) -> VllmEngine:
         info, process = await _start_host(settings)
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error
-    blocks = process.ready.total_blocks
-    context = info.model.max_context
-    sizes = {"block_size": info.page_size, "chunk_tokens": info.model.chunk_tokens}
-    device = process.ready.model.variant.device
-    log.info("model loaded", model=settings.model_name, device=device, context=context, blocks=blocks, **sizes)
+    log.info(
+        "model loaded",
+        model=settings.model_name,
+        device=process.ready.model.variant.device,
+        context=info.model.max_context,
+        blocks=process.ready.total_blocks,
+        block_size=info.page_size,
+        chunk_tokens=info.model.chunk_tokens,
+    )
     images = None if isinstance(info.images, TextOnly) else ImageFetcher(AsyncS3Client(to_s3_config(settings)))
     return VllmEngine(info, process, images)
 
@@ -74,7 +78,7 @@ def vllm_arguments(settings: WorkerSettings) -> tuple[str, ...]:
     given = settings.model_dump(include=set(_VLLM_FLAGS), exclude_unset=True)
     flags: list[str] = []
     for name, value in given.items():
-        if value:
+        if value:  # A setting that is zero or None leaves the choice to vLLM too.
             flags += (_VLLM_FLAGS[name], str(value))
     return (*flags, *shlex.split(settings.vllm_args))
 
@@ -111,11 +115,11 @@ def host_environment(settings: WorkerSettings, inherited: Mapping[str, str]) -> 
         if cores < (os.cpu_count() or 1):
             environment.setdefault("OMP_NUM_THREADS", str(cores))
     if settings.device not in ("auto", "cpu", "cuda"):
-        environment["CUDA_VISIBLE_DEVICES"] = _gpu_of(settings.device, inherited.get("CUDA_VISIBLE_DEVICES"))
+        environment["CUDA_VISIBLE_DEVICES"] = _visible_device_id(settings.device, inherited.get("CUDA_VISIBLE_DEVICES"))
     return environment
 
 
-def _gpu_of(device: str, visible: str | None) -> str:
+def _visible_device_id(device: str, visible: str | None) -> str:
     """Translate cuda:N, which counts only the visible GPUs, into an entry of CUDA_VISIBLE_DEVICES."""
     kind, _, index = device.partition(":")
     if kind != "cuda" or not index.isdecimal():
@@ -129,14 +133,16 @@ def _gpu_of(device: str, visible: str | None) -> str:
 
 
 async def check_before_download(settings: WorkerSettings, model: ModelFolder) -> None:
-    """Run the checks with which `load_vllm_engine` precedes a download, for a program that fetches the weights itself.
+    """Start a temporary host that only checks the configuration, which needs no weights.
+
+    This is for a caller that downloads the weights itself. `load_vllm_engine` makes the same check on its own host.
 
     Raises:
         StartError: If vLLM cannot run the model with these settings.
     """
     process = _spawn_host(settings)
     try:
-        await _check(settings, model.path, process)
+        await _check_config(settings, model.path, process)
     finally:
         await process.stop()
 
@@ -153,7 +159,7 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
     try:
         model = await fetch_metadata(settings)
         if model.needs_download:
-            await _check(settings, model.path, process)
+            await _check_config(settings, model.path, process)
         folder = await fetch_weights(model)
         with startup_phase("start vLLM"):
             weights, _ = await asyncio.gather(hash_weights(folder), process.start(_start_message(settings, folder)))
@@ -164,22 +170,22 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
         raise
 
 
-async def _check(settings: WorkerSettings, folder: Path, process: HostProcess) -> None:
+async def _check_config(settings: WorkerSettings, folder: Path, process: HostProcess) -> None:
     with startup_phase("check vLLM's config"):
         checked = await process.check(_start_message(settings, folder))
         _check_device(settings, checked.device)
 
 
 def _start_message(settings: WorkerSettings, folder: Path) -> protocol.Start:
-    # Only code in a folder that the operator has filled may run. A folder inside the cache is a download, whose path
-    # `segue up` passes as the model.
+    # A model's own Python code may run only if the operator has put it in a local folder. A folder inside the cache
+    # does not count: `segue up` downloads a model there, and then passes that path as the `model` setting.
     given = Path(settings.model).expanduser().absolute()
     is_download = given.is_relative_to(settings.cache_dir.expanduser().absolute())
     return protocol.Start(
         model=str(folder),
         arguments=vllm_arguments(settings),
         tokenizer=str(settings.tokenizer or ""),
-        pinned_bytes=int(settings.ram_bytes or default_host_memory_bytes()),
+        pinned_bytes=int(settings.ram_bytes or default_host_memory_bytes()),  # The RAM tier is page-locked for DMA.
         may_run_code=given.is_dir() and not is_download,
     )
 
@@ -193,12 +199,13 @@ def _check_device(settings: WorkerSettings, device: str) -> None:
 
 
 def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, weights: str = "") -> EngineInfo:
-    """Check what vLLM has reported, and return the engine's properties.
+    """Check the host's `Ready` message against the settings, and return the engine's properties.
 
     `weights` is the hash of the model's tensors. If it is empty, the hash is computed here.
     """
-    _check_device(settings, ready.model.variant.device)
-    if settings.device == "auto" and ready.model.variant.device == "cpu" and has_nvidia_driver():
+    device = ready.model.variant.device
+    _check_device(settings, device)
+    if settings.device == "auto" and device == "cpu" and has_nvidia_driver():
         warn_of_unused_gpu("this build of vLLM runs on the CPU", "set --vllm-python to a build for CUDA")
     page_tokens = ready.model.layout.groups[0].page_tokens
     if page_tokens != ready.block_size:
@@ -210,13 +217,14 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, wei
     identity = identify(folder, ready.model, weights)
     layout = ready.model.layout
     model = Model(
-        identity.fingerprint,
-        catalog_groups(layout),
-        layout.chunking.chunk_tokens,
-        weights_hash(identity.weights, folder, ready.overrides),
-        identity.variant.text,
-        min(ready.max_model_len, BlockLedger.for_host(ready).max_sequence_tokens()),
-        ready.vocab_size,
+        fingerprint=identity.fingerprint,
+        groups=catalog_groups(layout),
+        chunk_tokens=layout.chunking.chunk_tokens,
+        weights_hash=weights_hash(identity.weights, folder, ready.overrides),
+        variant=identity.variant.text,
+        # A sequence must fit vLLM's context limit, and also its KV cache.
+        max_context=min(ready.max_model_len, BlockLedger.for_host(ready).max_sequence_tokens()),
+        vocab_size=ready.vocab_size,
     )
     return EngineInfo(
         model=model,

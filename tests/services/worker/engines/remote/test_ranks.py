@@ -109,7 +109,7 @@ async def test_all_requests_of_an_answer_go_to_its_rank(driver: Driver, server: 
 async def test_many_streams_get_several_tokens_in_each_event_unless_they_are_checked(
     driver: Driver, server: ScriptedServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engine, "_EVENTS_PER_STEP", 2)
+    monkeypatch.setattr(engine, "_MAX_SERVER_EVENTS_PER_STEP", 2)
     calls = [(await start(driver, server))[1] for _ in range(5)]
     assert [call.body.get("stream_interval", 1) for call in calls] == [1, 1, 2, 2, 3]
     _, checked = await start(driver, server, output_start=5, sampling=Sampling(presence_penalty=1.0))

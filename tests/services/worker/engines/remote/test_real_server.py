@@ -63,7 +63,7 @@ async def test_redraws_repeat_the_servers_own_constrained_answer(
             expected = list(scored.events_of(TokensGenerated)[0].prompt_logprobs.logprobs)
 
             with monkeypatch.context() as patch:  # One stream now counts as many, so events carry several tokens.
-                patch.setattr(engine, "_EVENTS_PER_STEP", 1 / 4)
+                patch.setattr(engine, "_MAX_SERVER_EVENTS_PER_STEP", 1 / 4)
                 batched = await driver.generate(prompt(20), LENGTH, **fields)
             assert len(batched.events_of(TokensGenerated)) <= 4 and batched.tokens == whole.tokens
             assert logprobs(batched) == pytest.approx(logprobs(whole), abs=1e-3)

@@ -33,7 +33,7 @@ def make_ready(
     """Describe a model with one layer group per window, and two steps in flight.
 
     A page of full attention takes one block. As in Gemma, a page of a window or of recurrent state takes several,
-    here `WINDOW_CACHE_GROUPS`. The limits follow `BlockBudget._measure`.
+    here `WINDOW_CACHE_GROUPS`. The limits follow `BlockBudget._usage_of`.
     """
     layout = Layout(tuple(OpaqueGroup(window, page_tokens=page, page_bytes=16 * page) for window in windows))
 

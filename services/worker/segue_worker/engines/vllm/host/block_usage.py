@@ -3,16 +3,19 @@
 Two processes count with these rules: the worker when it admits a request (`ledger`), and the host, which runs vLLM's
 scheduler, when it starts the request (`internals.budget`). The host reads the numbers from vLLM at startup.
 
+A step is in flight from when it is scheduled until its output is handled. With async scheduling, two can be.
+
 - Full attention keeps a block for every position.
-- A sliding window frees the blocks behind it, but vLLM allocates a whole prefill step at once. The blocks beyond the
-  size of the window are transient: they are free again when the step is done.
+- A sliding window frees the blocks behind it, but vLLM allocates a whole prefill step at once. The job's own blocks
+  cover the window and a small margin. Any further blocks are transient: they are free again when the step is done.
 - Recurrent state takes one block for the last finished step, and one for each step in flight that enters a new block.
+- A ring buffer is a fixed number of blocks that a job overwrites as it runs. vLLM does not prefix-cache it.
 - With speculation, a sequence is longer by its draft tokens, and has a state for each of them.
 
-A prefill step in a sliding-window layer:
+A prefill step in a sliding-window layer, for a job with five own blocks:
 
-    blocks   | freed | freed | own | own | own | transient | transient | transient |
-                             |<-- window -->|<------------- the step ------------->|
+    blocks   | freed | freed | own | own | own | own | own | transient | transient |
+                             |<-window ->|<--------------- the step -------------->|
 
 Each job reserves its own blocks. The steps in flight have a bounded number of tokens, however many jobs they serve, so
 all jobs take their transient blocks from one common headroom.
@@ -24,6 +27,8 @@ import math
 import sys
 from dataclasses import dataclass
 
+_UNLIMITED = sys.maxsize
+
 
 @dataclass(frozen=True, slots=True)
 class GroupUsage:
@@ -33,7 +38,7 @@ class GroupUsage:
         name: The layer group that stores these cache groups, or an empty string for ring buffers, which are not stored.
         count: The number of cache groups.
         block_size: Tokens per block.
-        decode_blocks: The most blocks that a decoding job occupies at once.
+        decode_blocks: The most blocks that a decoding job occupies at once. Full attention has no such limit.
         prefill_blocks: The same during prefill, without transient blocks.
         kept_tokens: How many of the latest computed positions keep their blocks, or None for all.
         headroom_blocks: The most transient blocks of all jobs together.
@@ -43,8 +48,8 @@ class GroupUsage:
     name: str
     count: int
     block_size: int
-    decode_blocks: int = sys.maxsize
-    prefill_blocks: int = sys.maxsize
+    decode_blocks: int = _UNLIMITED
+    prefill_blocks: int = _UNLIMITED
     kept_tokens: int | None = None
     headroom_blocks: int = 0
     scratch_blocks: int = 0
@@ -60,13 +65,23 @@ class GroupUsage:
             start: The first position that the job has yet to compute.
             end: The position at which its reservation ends.
             prefilling: Whether it has yet to finish its prefill.
-            pinned: Blocks before `start` that stay occupied even if the job starts from a later position.
+            pinned: The blocks just before `start` that the worker protects from eviction while the job waits to start,
+                because they hold its cached window. They count in addition to the job's other blocks: another job may
+                extend the cached prefix meanwhile, and this job then starts from a later window.
 
-        A prefill of 160 tokens touches 10 blocks, of which a window of 32 tokens needs only 5 at a time:
+        Take a window that keeps 32 tokens, in blocks of 16. A prefill has 5 own blocks: 2 for these tokens, 1 for the
+        next token, and 2 because both the window's start and the step's end can lie within a block. A prompt of 192
+        tokens touches 12 blocks, so the other 7 are transient:
 
         >>> window = GroupUsage("w32", count=1, block_size=16, prefill_blocks=5, kept_tokens=32, headroom_blocks=8)
-        >>> window.peak(start=0, end=160, prefilling=True)
-        (5, 5)
+        >>> window.peak(start=0, end=192, prefilling=True)
+        (5, 7)
+
+        After a cache hit of 64 tokens, the first 2 blocks lie behind the window, and the next 2 are pinned. Of the 10
+        blocks that the job touches, 2 + 5 are its own:
+
+        >>> window.peak(start=64, end=192, prefilling=True, pinned=2)
+        (7, 3)
         """
         first_pinned = max(0, start // self.block_size - pinned)
         first = min(self.first_block(start), first_pinned)
@@ -80,7 +95,13 @@ class GroupUsage:
 
 @dataclass(frozen=True, slots=True)
 class BlockUsage:
-    """The rules of all KV cache groups. Draft tokens can reach `lookahead_tokens` beyond a job's reservation."""
+    """The rules of all KV cache groups.
+
+    Attributes:
+        groups: One entry for each set of equal cache groups.
+        lookahead_tokens: How many positions beyond a job's reservation its draft tokens can occupy. Callers add this
+            to the `end` that they pass to `GroupUsage.peak`. It is 0 without speculative decoding.
+    """
 
     groups: tuple[GroupUsage, ...]
     lookahead_tokens: int = 0

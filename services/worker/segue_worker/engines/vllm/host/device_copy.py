@@ -1,14 +1,18 @@
 """Move bytes of KV cache between the device and RAM. This runs in each rank, vLLM's worker for one GPU.
 
 Each copy thread of a rank has its own `DeviceCopier`, which `rank.RankCache` calls. That class presents the KV cache as
-a tensor of rows. Each row is an extent, which is a contiguous range of bytes, and a page consists of many extents all
-over the cache. In RAM, a rank's part of a stored object is a range of columns in every page. A capture on a GPU is:
+a tensor of rows. Each row is an extent, which is a contiguous range of bytes, and a page of KV cache consists of many
+extents all over the cache. In RAM, a stored object is an array `[pages, bytes]`, and each rank has a range of its
+columns. This is a capture on a GPU, of two pages with the extents a, b and c, d:
 
     KV cache                                device buffer              stored object in RAM
     | a | . | c | b | . | d |  ─ kernel ─▶  | a b c d |  ─ 2-D DMA ─▶  page 0: | other ranks | a b | other ranks |
                                                                        page 1: | other ranks | c d | other ranks |
 
 A load does the reverse. A copy allocates nothing on the device, where vLLM has given nearly all memory to its cache.
+
+A large copy is cut twice. It passes through the device buffer in pieces that fit (`CudaCopier._pieces`). And RAM is
+pinned in regions of 1 GiB, so a piece takes several DMAs if it crosses the border of a region (`_split_for_dma`).
 
 To pin RAM means here to page-lock it for DMA, and `host` has CUDA's meaning, the CPU's side.
 """
@@ -34,13 +38,18 @@ Bytes = npt.NDArray[np.uint8]
 Index = npt.NDArray[np.int64]
 
 COPY_THREADS = 2  # One thread's DMA overlaps with the other's kernel and Python code.
+
+# Each copier's buffer takes 1/1024 of the device's memory, within these limits. A GPU of 24 GiB gets 24 MiB.
 _DEVICE_BYTES_PER_BUFFER_BYTE = 1024
 _MIN_BUFFER_BYTES = 16 << 20  # A buffer must hold one layer's block, and a recurrent state has several MiB.
 _MAX_BUFFER_BYTES = 64 << 20
-_BUFFER_ROWS = 1 << 16  # The most extents that one kernel gathers.
-_BYTES_PER_PAGE_TABLE_BYTE = 512  # A GPU maps each 4 KiB of pinned memory with an entry of 8 bytes.
-_PINNED_PIECE_BYTES = 1 << 30  # Some drivers refuse much larger registrations.
+_BUFFER_ROWS = 1 << 16  # The most extents in one piece, however short they are. This sizes the tensor of their indices.
+
+# Pinning RAM. The GPU's page tables take an entry of 8 bytes, in device memory, for each 4 KiB that are pinned.
+_PINNED_BYTES_PER_PAGE_TABLE_BYTE = 4096 // 8
+_PINNED_REGION_BYTES = 1 << 30  # The size of one `cudaHostRegister`. Some drivers refuse much larger ones.
 _PAGE_FAULT_THREADS = 8
+
 _TO_DEVICE = 1  # cudaMemcpyHostToDevice
 _TO_HOST = 2  # cudaMemcpyDeviceToHost
 
@@ -48,8 +57,9 @@ _TO_HOST = 2  # cudaMemcpyDeviceToHost
 class DeviceCopier(Protocol):
     """Copies between `rows[index]` on the device and `ram`.
 
-    `rows` is `[any, words per extent]`, `index` is int64 `[pages, extents]`, and `ram` is uint8 `[pages, bytes]`. Each
-    page of `ram` is contiguous, and may have any alignment.
+    rows    `[extents in the cache, elements per extent]`
+    index   int64 `[pages, extents per page]`, the rows of each page to copy
+    ram     uint8 `[pages, bytes per page]`, in which each page is contiguous and may have any alignment
     """
 
     def bind_thread(self) -> None:
@@ -73,7 +83,9 @@ class DeviceCopier(Protocol):
 
 # These are allocated before vLLM sizes its cache, when the KV connector that will own them does not exist yet.
 _reserved_copiers: list[DeviceCopier] = []
-_placeholder: list[Tensor] = []  # Keeps device memory for the self-test and for the page tables of the pinned RAM.
+# At most one tensor, whose only purpose is to keep vLLM from taking its memory. `take_copiers` frees it for two later
+# uses: the self-test, which verifies copies at startup, and the GPU's page tables for the pinned RAM.
+_placeholder: list[Tensor] = []
 
 
 def reserve_copiers(device: torch.device, pinned_bytes: int) -> None:
@@ -85,7 +97,7 @@ def reserve_copiers(device: torch.device, pinned_bytes: int) -> None:
         buffer_bytes = _choose_buffer_bytes(torch.cuda.get_device_properties(device).total_memory)
         _reserved_copiers[:] = [CudaCopier(device, buffer_bytes) for _ in range(COPY_THREADS)]
         # The self-test needs space for two blocks of one layer, which is less than a buffer.
-        size = max(buffer_bytes, pinned_bytes // _BYTES_PER_PAGE_TABLE_BYTE)
+        size = max(buffer_bytes, pinned_bytes // _PINNED_BYTES_PER_PAGE_TABLE_BYTE)
         _placeholder[:] = [torch.empty(size, dtype=torch.uint8, device=device)]
     else:
         _reserved_copiers[:] = [CpuCopier() for _ in range(COPY_THREADS)]
@@ -157,18 +169,19 @@ class CudaCopier:
 
     def pin(self, memory: Bytes) -> str:
         torch.cuda.empty_cache()  # The driver cannot put page tables into memory that PyTorch has kept.
-        # Most of the time goes to page faults, which the driver would take one after another.
+        # Most of the time goes to page faults, which the driver would take one after another. So threads take them
+        # first, while this thread pins each region that they have finished.
         executor = ThreadPoolExecutor(_PAGE_FAULT_THREADS)
         pinned: list[Bytes] = []
         try:
-            for piece in executor.map(_fault_in, _pinned_pieces(memory)):
-                error = _runtime().cudaHostRegister(piece.ctypes.data, piece.nbytes, 0)
+            for region in executor.map(_fault_in, _split_into_regions(memory)):
+                error = _runtime().cudaHostRegister(region.ctypes.data, region.nbytes, 0)
                 if error:
-                    # vLLM pins memory of its own during steps, which would fail if these pieces used up the limit.
+                    # vLLM pins memory of its own during steps, which would fail if these regions used up the limit.
                     for earlier in pinned:
                         _runtime().cudaHostUnregister(earlier.ctypes.data)
-                    return f"CUDA refused after {sum(map(len, pinned)) >> 20} MiB ({_describe(error)})"
-                pinned.append(piece)
+                    return f"CUDA refused after {sum(map(len, pinned)) >> 20} MiB ({_clear_and_describe(error)})"
+                pinned.append(region)
         finally:
             executor.shutdown(cancel_futures=True)
         return ""
@@ -199,50 +212,57 @@ class CudaCopier:
             raise HostStartError(f"a layer's block of {extent_bytes} bytes exceeds the copy buffer: lower --page-size")
 
         # With a capacity of 100, pages of 40 extents go two at a time, and a page of 250 goes as 100, 100 and 50.
-        page_step = max(1, capacity // extents)
-        extent_step = min(extents, capacity)
-        for page, extent in itertools.product(range(0, pages, page_step), range(0, extents, extent_step)):
-            ids = torch.from_numpy(index[page : page + page_step, extent : extent + extent_step].ravel())
-            piece = ram[page : page + page_step, extent * extent_bytes : (extent + extent_step) * extent_bytes]
+        pages_per_piece = max(1, capacity // extents)
+        extents_per_piece = min(extents, capacity)
+        first_pages = range(0, pages, pages_per_piece)
+        first_extents = range(0, extents, extents_per_piece)
+        for page, extent in itertools.product(first_pages, first_extents):
+            end_page = page + pages_per_piece
+            end_extent = extent + extents_per_piece
+            ids = torch.from_numpy(index[page:end_page, extent:end_extent].ravel())
+            piece = ram[page:end_page, extent * extent_bytes : end_extent * extent_bytes]
             buffer = self._buffer[: piece.nbytes].view(rows.dtype).view(len(ids), -1)
             yield self._index[: len(ids)].copy_(ids, non_blocking=True), buffer, piece
 
     def _transfer(self, ram: Bytes, kind: int) -> None:
         """Queue the DMA between `ram` and the start of the buffer. PyTorch would copy a strided `ram` first."""
         address = self._buffer.data_ptr()
-        for part in _rectangles(ram):
+        for part in _split_for_dma(ram):
             height, width = part.shape
-            # Each side is an address and a pitch, which is the distance between two rows in bytes.
+            # Each side is an address and a pitch, which is the distance in bytes from one line of `width` to the next.
             on_host = (part.ctypes.data, part.strides[0] if height > 1 else width)
             on_device = (address, width)
             target, source = (on_device, on_host) if kind == _TO_DEVICE else (on_host, on_device)
             error = _runtime().cudaMemcpy2DAsync(*target, *source, width, height, kind, self._stream.cuda_stream)
             if error:
-                raise RuntimeError(f"CUDA cannot copy {height} x {width} bytes: {_describe(error)}")
+                raise RuntimeError(f"CUDA cannot copy {height} x {width} bytes: {_clear_and_describe(error)}")
             address += part.nbytes
 
 
-def _pinned_pieces(memory: Bytes) -> list[Bytes]:
-    """Cut contiguous memory into the pieces that are pinned separately, at multiples of `_PINNED_PIECE_BYTES`."""
-    first = _PINNED_PIECE_BYTES - memory.ctypes.data % _PINNED_PIECE_BYTES
-    return np.split(memory, range(first, len(memory), _PINNED_PIECE_BYTES))
+def _split_into_regions(memory: Bytes) -> list[Bytes]:
+    """Cut contiguous memory at every address that is a multiple of `_PINNED_REGION_BYTES`."""
+    first_border = _PINNED_REGION_BYTES - memory.ctypes.data % _PINNED_REGION_BYTES
+    return np.split(memory, range(first_border, len(memory), _PINNED_REGION_BYTES))
 
 
-def _rectangles(ram: Bytes) -> list[Bytes]:
-    """Cut `[pages, bytes]` into parts for one DMA each, which must not span two pinned pieces."""
+def _split_for_dma(ram: Bytes) -> list[Bytes]:
+    """Cut `[pages, bytes]` into 2-D arrays for one DMA each, because a DMA must not span two pinned regions.
+
+    Nearly always, `ram` lies in one region and stays whole. Otherwise each page is cut at the borders of regions.
+    """
     if ram.flags.c_contiguous:
-        ram = ram.reshape(1, -1)
-    first = ram.ctypes.data
-    last = first + (len(ram) - 1) * ram.strides[0] + ram.shape[1] - 1
-    if first // _PINNED_PIECE_BYTES == last // _PINNED_PIECE_BYTES:
+        ram = ram.reshape(1, -1)  # Contiguous pages are copied as one long line.
+    first_address = ram.ctypes.data
+    last_address = first_address + (len(ram) - 1) * ram.strides[0] + ram.shape[1] - 1
+    if first_address // _PINNED_REGION_BYTES == last_address // _PINNED_REGION_BYTES:
         return [ram]
-    return [piece[np.newaxis] for page in ram for piece in _pinned_pieces(page)]
+    return [part[np.newaxis] for page in ram for part in _split_into_regions(page)]
 
 
-def _fault_in(piece: Bytes) -> Bytes:
-    """Read one byte of every memory page, so that the kernel allocates it."""
-    piece[:: mmap.PAGESIZE].max()
-    return piece
+def _fault_in(region: Bytes) -> Bytes:
+    """Read one byte of each of the operating system's pages, so that it allocates them."""
+    region[:: mmap.PAGESIZE].max()
+    return region
 
 
 @functools.cache
@@ -258,6 +278,6 @@ def _runtime() -> ctypes.CDLL:
     return runtime
 
 
-def _describe(error: int) -> str:
+def _clear_and_describe(error: int) -> str:
     _runtime().cudaGetLastError()  # Otherwise PyTorch would report the error again after this thread's next kernel.
     return f"error {error}, {_runtime().cudaGetErrorString(error).decode()}"

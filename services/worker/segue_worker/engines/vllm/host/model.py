@@ -1,7 +1,8 @@
 """Decide whether a model's KV cache can be stored, and describe it for the stored format and the fingerprint.
 
-`internals.cache` extracts the facts below from vLLM. The host, the process with vLLM's scheduler, calls `check_model`
-before it loads the weights. Each rank, vLLM's worker for one GPU, calls `describe_model` once it has its KV cache.
+`internals.cache` fills the `...Facts` classes below from vLLM's objects, so that this module need not import vLLM. The
+host, the process with vLLM's scheduler, calls `check_model` before it loads the weights. Each rank, vLLM's worker for
+one GPU, calls `describe_model` once it has its KV cache.
 
 vLLM splits the layers into KV cache groups of equal size, so that all can draw on one pool of blocks. Segue joins the
 cache groups that have the same window into one layer group. For five sliding-window layers to each full-attention one:
@@ -12,6 +13,15 @@ cache groups that have the same window into one layer group. For five sliding-wi
 A page has the fewest tokens that make whole blocks in every cache group. In this example, with equal block sizes, a
 page of the window group is five blocks. On a rank, each block of a layer is one or more extents, which are contiguous
 ranges of bytes.
+
+A stored page has the extents of all ranks, sorted into batches of equal length and replication. A shard is one rank's
+part of a batch, and is stored once even if several ranks hold it. Take 4 ranks, with a batch A in which every rank has
+different bytes, and a batch B whose KV heads are replicated on two ranks each:
+
+    stored page   | A shard 0 | A shard 1 | A shard 2 | A shard 3 | B shard 0 | B shard 1 |
+    on the ranks        0           1           2           3        0 and 1     2 and 3
+
+The stored format knows only the total size of such a page, so its layer group is an `OpaqueGroup`.
 """
 
 from __future__ import annotations
@@ -34,6 +44,7 @@ from segue_worker.engines.vllm.host.protocol import HostStartError, ModelDescrip
 
 _REVISION = 2  # Raise this when a change in Segue alters the bytes that are stored for the same vLLM.
 _SAFETENSORS_LOADERS = ("auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "mistral", "runai_streamer")
+# These config fields only record where a model came from, so the fingerprint leaves them out.
 _PROVENANCE_FIELDS = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
 
 
@@ -52,6 +63,7 @@ class ModelFacts:
         remote_code: Whether Python files in `folder` may be run.
         head_dtype: The dtype in which the LM head computes.
         runner: The model runner, "v1" or "v2".
+        ranks: The tensor-parallel size.
         draft: The draft model, whose layers share the blocks. For multi-token prediction it has the same folder.
     """
 
@@ -130,7 +142,13 @@ class ExtentBatch(NamedTuple):
 
 
 class PageContents(NamedTuple):
-    """The parts of a layer group's page: a number of blocks from each cache group, stored as `batches`."""
+    """The parts of a layer group's page.
+
+    Attributes:
+        blocks_per_page: How many blocks of the page are stored, by the index of each of its cache groups. A block that
+            lies before the window at the page's end is left out.
+        batches: The extents of these blocks, in the order in which they are stored.
+    """
 
     blocks_per_page: Mapping[int, int]
     batches: Sequence[ExtentBatch]
@@ -165,7 +183,8 @@ def check_model(model: ModelFacts) -> None:
         # An MTP head is among the model's own weights, which may not be downloaded yet.
         if model.draft.folder != model.folder and not any(model.draft.folder.glob("*.safetensors")):
             raise unstorable(f"a draft model without safetensors files ({model.draft.folder})", "convert its weights")
-    # vLLM's own RoPE fixes its frequencies at start-up. That of transformers follows the longest sequence in a batch.
+    # vLLM's own RoPE fixes its frequencies at start-up. The RoPE of transformers instead recomputes them for the
+    # longest sequence in a batch, once that exceeds a limit. The keys of a prefix would then depend on other requests.
     if model.in_transformers:
         for kind, limit in _rope_limits(model):
             if model.max_model_len > limit:
@@ -206,7 +225,7 @@ def layer_groups(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> dict[O
             for (length, replicas), count in extent_counts.items()
         ]
         contents = PageContents(blocks_per_page, batches)
-        joined[OpaqueGroup(window, page_tokens, sum(contents.shard_bytes))] = contents
+        joined[OpaqueGroup(window, page_tokens, page_bytes=sum(contents.shard_bytes))] = contents
     return joined
 
 
@@ -217,11 +236,11 @@ def describe_model(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> Mode
         HostStartError: If the cache groups cannot be stored.
     """
     joined = layer_groups(model, groups)
-    cache_groups = _to_json([_fingerprint_fields(group) for group in groups], model.folder)
+    hashed_groups = _to_json([_fingerprint_fields(group) for group in groups], model.folder)
     return ModelDescription(
         layout=Layout(tuple(joined)),
         cache_groups={group.name: tuple(contents.blocks_per_page) for group, contents in joined.items()},
-        architecture=_architecture(model) | {"cache_groups": cache_groups},
+        architecture=_architecture(model) | {"cache_groups": hashed_groups},
         variant=_variant(model, [layer for group in groups for layer in group.layers]),
         shard_bytes={group.name: contents.shard_bytes for group, contents in joined.items()},
         draft_folder=str(model.draft.folder) if model.draft and model.draft.folder != model.folder else "",
@@ -235,7 +254,7 @@ def _fingerprint_fields(group: CacheGroupFacts) -> dict[str, Any]:
             "name": layer.name,
             "backend": layer.backend,
             "format": layer.format,
-            "runs": layer.extent_sizes,
+            "runs": layer.extent_sizes,  # An extent is a run of contiguous bytes.
             "replicas": layer.replicas,
         }
         for layer in group.layers
@@ -265,7 +284,8 @@ def _architecture(model: ModelFacts) -> dict[str, JsonValue]:
         "files": {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in files},
         "in_transformers": model.in_transformers,
         "draft": [draft.dtype, draft.quantization, _architecture(draft)] if draft else None,
-        # vLLM chooses LongRoPE's factors by the context limit. Otherwise workers with different limits share KV cache.
+        # vLLM chooses LongRoPE's factors by whether the context limit exceeds the RoPE's own. Only that comparison is
+        # hashed, so that workers with different context limits can otherwise share KV cache.
         "extended_rope": [
             "auto" if model.auto_max_model_len else model.max_model_len > limit for _, limit in _rope_limits(model)
         ],

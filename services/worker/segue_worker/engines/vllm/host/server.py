@@ -256,7 +256,7 @@ class Server:
             case protocol.Grow():
                 job = self._jobs.get(item.job)
                 if job:
-                    self._core.budget.grow(job.request, job.request.input_tokens + item.output_tokens)
+                    self._core.budget.request_growth(job.request, job.request.input_tokens + item.output_tokens)
             case protocol.Cancel():
                 self._abort(protocol.Ended(item.job, cancelled=True))
             case protocol.Ping():

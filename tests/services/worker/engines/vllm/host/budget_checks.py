@@ -17,7 +17,7 @@ class Steps:
     def __init__(self, blocks: int, window: int | None = None) -> None:
         self.core = core_without_a_model(blocks, window)
         self.scheduler = self.core.scheduler
-        self.grow = self.core.budget.grow
+        self.grow = self.core.budget.request_growth
         self._in_flight: deque = deque()
         self._jobs = 0
 

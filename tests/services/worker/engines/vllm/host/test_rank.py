@@ -282,7 +282,7 @@ def cuda(monkeypatch) -> CudaRuntime:
     runtime = CudaRuntime()
     monkeypatch.setattr(torch.cuda, "Stream", Mock(return_value=runtime.stream))
     monkeypatch.setattr(device_copy, "_runtime", lambda: runtime)
-    monkeypatch.setattr(device_copy, "_PINNED_PIECE_BYTES", 1 << 60)
+    monkeypatch.setattr(device_copy, "_PINNED_REGION_BYTES", 1 << 60)
     return runtime
 
 
@@ -299,7 +299,7 @@ def cuda_copier(buffer_bytes: int = 1 << 20) -> CudaCopier:
         (1024, {}),
         (3500, {}),
         (1 << 20, {"_BUFFER_ROWS": 2}),
-        (1 << 20, {"_PINNED_PIECE_BYTES": mmap.PAGESIZE}),
+        (1 << 20, {"_PINNED_REGION_BYTES": mmap.PAGESIZE}),
     ],
     ids=str,
 )
@@ -325,7 +325,7 @@ def test_a_rank_needs_one_dma_for_each_object(cuda: CudaRuntime, ranks: int, sha
 
 
 def test_after_a_refusal_no_memory_stays_pinned_and_copies_still_work(cuda: CudaRuntime, monkeypatch) -> None:
-    monkeypatch.setattr(device_copy, "_PINNED_PIECE_BYTES", 1 << 16)
+    monkeypatch.setattr(device_copy, "_PINNED_REGION_BYTES", 1 << 16)
     cuda.max_pinned_bytes = 1 << 17
     assert cuda_copier().pin(host_memory()) == "CUDA refused after 0 MiB (error 2, out of memory)"
     assert not cuda.pinned and not cuda.last_error

@@ -7,7 +7,8 @@ which are vLLM's workers for each GPU. vLLM's objects are typed as `Any`, becaus
 - `core`: the engine core and its scheduler.
 - `pool`: the block pool and prefix cache.
 - `budget`: the blocks that each request can take.
-- `requests`: requests, outputs and samplers.
+- `requests`: requests, outputs and grammar masks.
+- `runner_patches`: changes to the sampling in each rank's model runner.
 - `images`: the multimodal processor, and the features of a request.
 - `speculation`: draft tokens.
 - `cache`: the model's facts and each rank's KV cache tensors.

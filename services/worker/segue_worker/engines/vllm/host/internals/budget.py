@@ -8,11 +8,20 @@ twice. The budget applies the same rules, those of `host.block_usage`, to the bl
 
     unreserved blocks = free blocks - blocks that the running requests have yet to allocate - headroom
 
-The headroom is for transient blocks, which a sliding window takes only during a prefill step. All other
-blocks of a request are its own blocks. `GroupUsage.peak` returns the most of each kind in one KV cache group.
+The headroom is for transient blocks, which a sliding window takes only during a prefill step. All other blocks of a
+request are its own blocks. `GroupUsage.peak` returns the most of each kind in one KV cache group.
 
-A request is `at_reservation_limit` when it has generated all its reserved tokens. To be quick, the budget keeps sums
-over the running requests, and it replaces vLLM's `get_computed_blocks` so that a prefix is not looked up twice.
+The host makes these calls:
+
+    request_growth   when the worker has raised a reservation
+    invalidate       before requests advance or end, which makes the budget's cached sums stale
+    grant_growth     before each step is scheduled
+    fits             for each waiting request that vLLM is about to start
+    free_skipped     after each step
+
+A request's `reserved_tokens` is a total length, input plus output, and the request is `at_reservation_limit` once it
+has that length. A step is in flight from when it is scheduled until its output is handled. vLLM's `num_computed_tokens`
+already includes the tokens of such steps.
 """
 
 from __future__ import annotations
@@ -38,35 +47,43 @@ class BlockBudget:
     """
 
     def __init__(self, engine: Any, model: ModelDescription) -> None:
-        self._scheduler = scheduler = engine.scheduler
+        scheduler = engine.scheduler
+        self._scheduler = scheduler
         self._steps_in_flight: int = engine.batch_queue_size
         # The positions beyond a request's last token that draft tokens can occupy.
-        self._lookahead: int = self._steps_in_flight * scheduler.num_spec_tokens + scheduler.num_lookahead_tokens
-        self._growing: dict[Any, int] = {}  # By request, the new `reserved_tokens` that it is waiting for.
+        self._lookahead_tokens: int = self._steps_in_flight * scheduler.num_spec_tokens + scheduler.num_lookahead_tokens
+        self._pending_growth: dict[Any, int] = {}  # By request, the new `reserved_tokens` that it is waiting for.
 
-        # Sums over the first `_counted` running requests. Hundreds can start in one step, so each is added only once.
-        self._counted = 0
-        self._to_allocate = 0
-        self._transient = 0
+        # The sums of `_blocks_to_finish` over the first `_summed_requests` of the running requests. Hundreds can start
+        # in one step, and vLLM appends each to its list, so only the new ones have to be added.
+        self._summed_requests = 0
+        self._sum_to_allocate = 0
+        self._sum_transient = 0
 
-        # The scheduler looks up a request's prefix right after `fits` has, and gets the same result without the work.
-        self._last_lookup: dict[Any, Any] = {}
-        self._look_up = scheduler.kv_cache_manager.get_computed_blocks
-        scheduler.kv_cache_manager.get_computed_blocks = self._look_up_once
+        # The scheduler looks up a request's cached prefix right after `fits` has done so. To save that second lookup,
+        # vLLM's method is replaced by one that returns the result of the first.
+        self._last_lookup: dict[Any, Any] = {}  # By request. It has at most one entry.
+        self._vllm_get_computed_blocks = scheduler.kv_cache_manager.get_computed_blocks
+        scheduler.kv_cache_manager.get_computed_blocks = self._get_computed_blocks
 
         self._coordinator = scheduler.kv_cache_manager.coordinator
         require(self._coordinator, "remove_skipped_blocks")
         self._managers = self._coordinator.single_type_managers  # One for each cache group.
-        stored = {index: group for group in model.layout.groups for index in model.cache_groups[group.name]}
-        measured = [self._measure(manager, stored.get(index)) for index, manager in enumerate(self._managers)]
-        # Equal cache groups have equal block tables, so the first stands for all. The keys are indices of managers.
-        self._groups = {measured.index(group): replace(group, count=n) for group, n in Counter(measured).items()}
-        self._recurrent = {group.name for group in model.layout.groups if group.recurrent}
-        self.block_usage = BlockUsage(tuple(self._groups.values()), self._lookahead)
+        layer_groups = {index: group for group in model.layout.groups for index in model.cache_groups[group.name]}
+        usages = [self._usage_of(manager, layer_groups.get(index)) for index, manager in enumerate(self._managers)]
+        # Equal cache groups have equal block tables, so the first stands for all. For example, the usages
+        # [full, window, window] become {0: full with a count of 1, 1: window with a count of 2}.
+        self._usage_by_group = {
+            usages.index(usage): replace(usage, count=count) for usage, count in Counter(usages).items()
+        }
+        self._recurrent_names = {group.name for group in model.layout.groups if group.recurrent}
+        self.block_usage = BlockUsage(tuple(self._usage_by_group.values()), self._lookahead_tokens)
 
     def invalidate(self) -> None:
         """Record that the scheduler is about to change its running requests."""
-        self._counted = self._to_allocate = self._transient = 0
+        self._summed_requests = 0
+        self._sum_to_allocate = 0
+        self._sum_transient = 0
         self._last_lookup = {}
 
     def unreserved_blocks(self) -> int:
@@ -77,37 +94,38 @@ class BlockBudget:
         """Return whether a waiting request could start now and never cause a preemption."""
         if not self._scheduler.running:  # Waiting would free no block.
             return True
-        hit = self._look_up(request)
-        self._last_lookup = {request: hit}
-        reused = hit[0].blocks  # By cache group.
-        cached_tokens = hit[1]
+        lookup = self._vllm_get_computed_blocks(request)
+        self._last_lookup = {request: lookup}
+        cached_blocks, cached_tokens = lookup[:2]
+        reused = cached_blocks.blocks  # By cache group.
 
         to_allocate, transient = self._blocks_to_finish(request, cached_tokens, request.reserved_tokens, reused)
         # Cached blocks that no request uses count as free now, but not once this request has started.
-        for index, group in self._groups.items():
-            to_allocate += group.count * self._managers[index]._get_num_evictable_blocks(reused[index])
+        for index, usage in self._usage_by_group.items():
+            to_allocate += usage.count * self._managers[index]._get_num_evictable_blocks(reused[index])
         return self._unreserved_after(to_allocate, transient) >= 0
 
-    def grow(self, request: Any, tokens: int) -> None:
-        """Raise a request's `reserved_tokens` to `tokens`, in the first call to `grant_growth` in which that fits."""
-        self._growing[request] = tokens
+    def request_growth(self, request: Any, length: int) -> None:
+        """Ask for a request's `reserved_tokens` to become `length`. `grant_growth` sets it as soon as that fits."""
+        self._pending_growth[request] = length
 
     def grant_growth(self) -> None:
         """Extend the reservations that fit. Call this before each step is scheduled."""
-        for request, tokens in list(self._growing.items()):
+        for request, length in list(self._pending_growth.items()):
             # A request that has not started is checked by `fits` later.
-            is_running = request.num_computed_tokens and not request.is_finished()
-            if not is_running or self._reserve_growth(request, tokens):
-                request.reserved_tokens = self._growing.pop(request)
+            is_running = request.num_computed_tokens > 0 and not request.is_finished()
+            if not is_running or self._reserve_growth(request, length):
+                request.reserved_tokens = self._pending_growth.pop(request)
 
     def all_at_reservation_limit(self) -> bool:
         """Return whether no request can run until the worker grows or cancels one."""
         scheduler = self._scheduler
         running = scheduler.running
-        if self._growing or not all(request.at_reservation_limit for request in running):
+        if self._pending_growth or not all(request.at_reservation_limit for request in running):
             return False
-        # No other request can start either, if none is waiting or the batch is full.
-        return len(running) in (scheduler.get_num_unfinished_requests(), scheduler.max_num_active_reqs)
+        none_is_waiting: bool = len(running) == scheduler.get_num_unfinished_requests()
+        batch_is_full: bool = len(running) == scheduler.max_num_active_reqs
+        return none_is_waiting or batch_is_full
 
     def free_skipped(self, request_ids: Iterable[str]) -> None:
         """Free the windows and states that a finished step has left behind, as the worker's ledger assumes.
@@ -115,15 +133,16 @@ class BlockBudget:
         vLLM does that only when it schedules a request again. That is too late for a request that waits to grow, and
         for a prefill's transient blocks, which a request that comes earlier in the next step may need.
         """
-        for request in filter(None, map(self._scheduler.requests.get, request_ids)):
+        for request in filter(None, map(self._scheduler.requests.get, request_ids)):  # vLLM has dropped finished ones.
+            # The last step of a prefill adds the first output token.
             was_prefilling = request.num_tokens <= request.input_tokens + 1
             if request.at_reservation_limit or was_prefilling:
                 finished = max(0, request.num_computed_tokens - request.num_in_flight_tokens)
                 self._coordinator.remove_skipped_blocks(request.request_id, finished, request.num_prompt_tokens)
 
-    def _reserve_growth(self, request: Any, tokens: int) -> bool:
+    def _reserve_growth(self, request: Any, length: int) -> bool:
         """Add the blocks for a running request's growth to the sums, or return False if they do not fit yet."""
-        to_allocate, transient = self._blocks_of_running(request, tokens)
+        to_allocate, transient = self._blocks_of_running(request, length)
         old_to_allocate, old_transient = self._blocks_of_running(request, request.reserved_tokens)
         more_to_allocate = to_allocate - old_to_allocate
         more_transient = transient - old_transient
@@ -132,8 +151,8 @@ class BlockBudget:
 
         if self._unreserved_after(more_to_allocate, more_transient) < 0 and not self._is_deadlocked():
             return False
-        self._to_allocate += more_to_allocate
-        self._transient += more_transient
+        self._sum_to_allocate += more_to_allocate
+        self._sum_transient += more_transient
         return True
 
     def _is_deadlocked(self) -> bool:
@@ -142,85 +161,87 @@ class BlockBudget:
         No block would ever become free, so an engine preemption is better. This can happen if a request has missed its
         cached prefix, and the worker has let it grow before learning of that.
         """
-        return all(request.at_reservation_limit and request in self._growing for request in self._scheduler.running)
+        return all(
+            request.at_reservation_limit and request in self._pending_growth for request in self._scheduler.running
+        )
 
-    def _look_up_once(self, request: Any, *limit: int | None) -> Any:
-        """Replace vLLM's `get_computed_blocks`. Reuse the lookup of `fits`, unless the caller sets a limit."""
+    def _get_computed_blocks(self, request: Any, *limit: int | None) -> Any:
+        """Stand in for vLLM's `get_computed_blocks`, and reuse the lookup of `fits` if possible.
+
+        That lookup had no limit, so it does not serve a caller that passes one as a further argument.
+        """
         found = self._last_lookup.pop(request, None)
-        is_unlimited = limit in ((), (None,))
-        return found if found and is_unlimited else self._look_up(request, *limit)
+        is_unlimited = not limit or limit == (None,)
+        return found if found and is_unlimited else self._vllm_get_computed_blocks(request, *limit)
 
     def _unreserved_after(self, more_to_allocate: int, more_transient: int) -> int:
         """Return the unreserved blocks that would remain after a further reservation, which can be negative.
 
         This first brings the sums up to date, by adding the requests that have started since the last call.
         """
-        for request in self._scheduler.running[self._counted :]:
+        for request in self._scheduler.running[self._summed_requests :]:
             to_allocate, transient = self._blocks_of_running(request, request.reserved_tokens)
-            self._counted += 1
-            self._to_allocate += to_allocate
-            self._transient += transient
+            self._summed_requests += 1
+            self._sum_to_allocate += to_allocate
+            self._sum_transient += transient
 
         free: int = self._scheduler.kv_cache_manager.block_pool.get_num_free_blocks()
-        headroom = self.block_usage.headroom(self._transient + more_transient)
-        return free - self._to_allocate - more_to_allocate - headroom
+        headroom = self.block_usage.headroom(self._sum_transient + more_transient)
+        return free - self._sum_to_allocate - more_to_allocate - headroom
 
-    def _blocks_of_running(self, request: Any, tokens: int) -> tuple[int, int]:
+    def _blocks_of_running(self, request: Any, length: int) -> tuple[int, int]:
         """Return `_blocks_to_finish` for a running request, from the end of its last finished step."""
         tables = [manager.req_to_blocks[request.request_id] for manager in self._managers]
         finished = request.num_computed_tokens - request.num_in_flight_tokens
-        return self._blocks_to_finish(request, finished, tokens, tables)
+        return self._blocks_to_finish(request, finished, length, tables)
 
-    def _blocks_to_finish(self, request: Any, start: int, tokens: int, tables: Sequence[Any]) -> tuple[int, int]:
-        """Count the blocks that a request needs to get from position `start` to a length of `tokens`.
+    def _blocks_to_finish(self, request: Any, start: int, length: int, tables: Sequence[Any]) -> tuple[int, int]:
+        """Count the blocks that a request needs to get from position `start` to `length` tokens.
 
         Args:
             request: A waiting or running request.
             start: The tokens whose KV cache is in place.
-            tokens: The length that it will reach.
+            length: The length that it will reach, input plus output.
             tables: The blocks that it has or will reuse, by cache group.
 
         Returns:
-            The own blocks that it has yet to allocate, and the most transient blocks that it takes. The first number
-            is negative while it holds transient blocks, which would otherwise count twice.
+            The own blocks that it has yet to allocate, and the most transient blocks that it takes.
+
+            The first number is negative while the request holds transient blocks. Take a request with 5 own and 7
+            transient blocks, which holds 9 during a step. The result is (-4, 7): the headroom counts all 7, but 4 of
+            them have already left the free blocks, and must not be subtracted twice.
         """
-        end = tokens - 1 + self._lookahead  # The last token is sampled, but never computed.
+        end = length - 1 + self._lookahead_tokens  # The last token is sampled, but never computed.
         prefilling = start < request.num_tokens - 1
         total_to_allocate = 0
         total_transient = 0
-        for index, group in self._groups.items():
+        for index, usage in self._usage_by_group.items():
             table = tables[index]
-            own, transient = group.peak(start, end, prefilling=prefilling)
-            if group.name in self._recurrent:
-                # The request needs no more than its peak, and no more than the positions that have no block yet.
-                first = group.first_block(start)
-                held = [block for block in table[first:] if not block.is_null]
-                unallocated = math.ceil(end / group.block_size) - first + group.scratch_blocks - len(held)
-                # A block that has other users does not return to the pool when this request leaves it.
-                unshared = sum(block.ref_cnt <= 1 for block in held)
-                to_allocate = min(own - unshared, unallocated)
-            elif group.kept_tokens is None:  # Full attention, or a ring buffer.
+            own, transient = usage.peak(start, end, prefilling=prefilling)
+            if usage.name in self._recurrent_names:
+                to_allocate = _states_to_allocate(usage, table, start, end, own)
+            elif usage.kept_tokens is None:  # Full attention, or a ring buffer.
                 to_allocate = own - len(table)
             else:  # A sliding window, whose table begins with null blocks in place of the freed ones.
                 freed = bisect.bisect_left(table, True, key=lambda block: not block.is_null)
                 to_allocate = own - (len(table) - freed)
-            # The result is negative by at most the transient blocks, which the headroom already counts.
-            total_to_allocate += group.count * max(to_allocate, -transient)
-            total_transient += group.count * transient
+            # Only blocks that the headroom counts can be given back, so the lower limit is `-transient`.
+            total_to_allocate += usage.count * max(to_allocate, -transient)
+            total_transient += usage.count * transient
         return total_to_allocate, total_transient
 
-    def _measure(self, manager: Any, group: OpaqueGroup | None) -> GroupUsage:
-        """Find a cache group's limits. `group` is the layer group that stores it, or None for a ring buffer."""
+    def _usage_of(self, manager: Any, layer_group: OpaqueGroup | None) -> GroupUsage:
+        """Derive a cache group's limits from its manager. `layer_group` stores it, and is None for a ring buffer."""
         require(manager, "req_to_blocks", "_get_num_evictable_blocks")
         size: int = manager.block_size
-        if group is None:
+        if layer_group is None:
             ring_blocks = manager.max_admission_blocks_per_request or 1
             return GroupUsage(
                 name="", count=1, block_size=size, decode_blocks=0, prefill_blocks=0, scratch_blocks=ring_blocks
             )
 
-        usage = GroupUsage(group.name, count=1, block_size=size)
-        if group.recurrent:
+        usage = GroupUsage(layer_group.name, count=1, block_size=size)
+        if layer_group.recurrent:
             # The last finished state, and a new one for each step in flight. Of two decode steps, only one can enter
             # a new block.
             return replace(
@@ -230,12 +251,14 @@ class BlockBudget:
                 kept_tokens=1,
                 scratch_blocks=manager.num_speculative_blocks,
             )
-        if group.window is None:
+        if layer_group.window is None:  # Full attention.
             return usage
 
+        # A sliding window. vLLM tells how many tokens lie behind the window of the longest sequence.
         context: int = self._scheduler.max_model_len
         kept_tokens = context - manager.get_num_skipped_tokens(context)
-        decode_tokens = kept_tokens + 1 + self._steps_in_flight + self._lookahead
+        # A decoding request has its window, its latest token, one token for each step in flight, and its draft tokens.
+        decode_tokens = kept_tokens + 1 + self._steps_in_flight + self._lookahead_tokens
         decode_blocks = math.ceil(decode_tokens / size) + 1  # The window can begin within a block.
         return replace(
             usage,
@@ -244,3 +267,18 @@ class BlockBudget:
             kept_tokens=kept_tokens,
             headroom_blocks=self._steps_in_flight * self._scheduler.max_num_scheduled_tokens // size,
         )
+
+
+def _states_to_allocate(usage: GroupUsage, table: Sequence[Any], start: int, end: int, own: int) -> int:
+    """Return the blocks that a request has yet to allocate in a recurrent cache group, where its peak is `own`.
+
+    `table` has a null block for each position without a state. The result is the lower of two bounds.
+    """
+    first = usage.first_block(start)
+    occupied = [block for block in table[first:] if not block.is_null]
+    # The request needs no more than its peak. It gives back each old state as it moves on, but a block that has other
+    # users does not return to the pool, and so does not make up for a new one.
+    unshared = sum(block.ref_cnt <= 1 for block in occupied)
+    # It also needs no more than one block for each remaining place in its table that has none.
+    unallocated = math.ceil(end / usage.block_size) - first + usage.scratch_blocks - len(occupied)
+    return min(own - unshared, unallocated)

@@ -1,12 +1,15 @@
-"""Read the facts about a model and its KV cache from vLLM's config and tensors, for `host.model` and `host.rank`.
+"""Fill `ModelFacts`, `CacheGroupFacts` and `LayerFacts` from vLLM's config and tensors.
+
+These plain records let `host.model` and `host.rank` work without importing vLLM. They are not the catalog's facts.
 
 The host, the process with vLLM's scheduler, calls `model_facts` and `check_windows` before it loads the weights. Each
-rank, vLLM's worker for one GPU, calls `rank_cache` when vLLM registers its KV cache with the connector. The facts go
-into the fingerprint, so even their keys must not change.
+rank, vLLM's worker for one GPU, calls `rank_cache` when vLLM registers its KV cache with the connector. The records go
+into the fingerprint, so even the keys of their dictionaries must not change.
 
-A layer's tensors are viewed `by_block`, as bytes `[blocks, kernel blocks per block, ...]`. An extent is a contiguous
-range of bytes in one block. A cache group's window is None for full attention, and `STATE_WINDOW` (one token) for
-recurrent state. `unstorable` and `self_test_failed` build the `HostStartError` that refuses a model.
+An attention kernel may split each of the scheduler's blocks into smaller kernel blocks. `by_block` views a layer's
+tensor as bytes `[blocks, kernel blocks per block, ...]`, so that `view[0]` is one whole block. An extent is a
+contiguous range of bytes in one block. A cache group's window is None for full attention, and `STATE_WINDOW` (one
+token) for recurrent state. `unstorable` and `self_test_failed` build the `HostStartError` that refuses a model.
 """
 
 from __future__ import annotations
@@ -32,63 +35,60 @@ from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, Mo
 from segue_worker.engines.vllm.host.rank import RankCache, by_block, extents_of
 from segue_worker.engines.vllm.host.selftest import self_test_failed
 
-# Features that cannot be stored, each with its remedy.
-_CHUNKED_WINDOW = ("chunked local attention", "add --disable-hybrid-kv-cache-manager to --vllm-args")
-_REPLAYED_WINDOW = ("a window that vLLM replays after a hit", "add --no-swa-bounded-replay to --vllm-args")
-
 
 def model_facts(config: Any) -> ModelFacts:
     """Extract what affects the KV cache from a `VllmConfig`. Building the model may still change it.
 
     A draft model that is given by its Hub id is downloaded, because the fingerprint needs its files.
     """
-    facts = _facts_of(config, config.model_config, config.load_config, Path(config.model_config.model))
+    facts = _read_model_config(config, config.model_config, config.load_config, Path(config.model_config.model))
     speculation = config.speculative_config
-    draft = speculation and speculation.draft_model_config
+    draft = speculation.draft_model_config if speculation else None
     if draft is None or draft is config.model_config:  # Drafting from n-grams leaves attention's blocks as they are.
         return facts
 
-    loading = speculation.draft_load_config or config.load_config
+    load_config = speculation.draft_load_config or config.load_config
     folder = draft.model
     if not Path(folder).is_dir():
         check_model(facts)  # A refusal must not wait for the download.
-        folder = download_weights_from_hf(draft.model, loading.download_dir, ["*.safetensors"], draft.revision)
-    drafting = _facts_of(config, draft, loading, Path(folder))
+        folder = download_weights_from_hf(draft.model, load_config.download_dir, ["*.safetensors"], draft.revision)
+    draft_facts = _read_model_config(config, draft, load_config, Path(folder))
     # These decide which inputs the draft layers' keys and values come from.
     options = {name: getattr(speculation, name) for name in ("method", "num_speculative_tokens", "parallel_drafting")}
-    return replace(facts, draft=replace(drafting, options={**drafting.options, **options}, unstorable=()))
+    return replace(facts, draft=replace(draft_facts, options={**draft_facts.options, **options}, unstorable=()))
 
 
-def _facts_of(config: Any, model: Any, loading: Any, folder: Path) -> ModelFacts:
-    text_config = model.hf_text_config
+def _read_model_config(config: Any, model_config: Any, load_config: Any, folder: Path) -> ModelFacts:
+    """Describe the main model or the draft model. `config` is the `VllmConfig` that both belong to."""
+    text_config = model_config.hf_text_config
     is_bidirectional = config.attention_config.use_non_causal or not getattr(text_config, "is_causal", True)
     dual_chunk_attention = getattr(text_config, "dual_chunk_attention_config", None)
     unstorable_features = {
-        "recurrent layers but no full attention": model.is_attention_free,
-        "an encoder and cross-attention": model.is_encoder_decoder,
-        "diffusion decoding": model.is_diffusion,
+        "recurrent layers but no full attention": model_config.is_attention_free,
+        "an encoder and cross-attention": model_config.is_encoder_decoder,
+        "diffusion decoding": model_config.is_diffusion,
         "bidirectional attention": is_bidirectional,
         "dual chunk attention, which depends on the sequence length": dual_chunk_attention,
-        f"a {model.runner_type} runner, which generates no text": model.runner_type != "generate",
+        f"a {model_config.runner_type} runner, which generates no text": model_config.runner_type != "generate",
     }
     options = ("architecture", "disable_sliding_window", "model_class_overrides", "quantization_config")
     engine_options = {"batch_invariant": envs.VLLM_BATCH_INVARIANT, "kv_dtype": config.cache_config.cache_dtype}
     return ModelFacts(
         folder=folder,
-        config=model.hf_config.to_dict(),
-        options={name: getattr(model, name) for name in options} | engine_options,
+        config=model_config.hf_config.to_dict(),
+        options={name: getattr(model_config, name) for name in options} | engine_options,
         unstorable=[name for name, present in unstorable_features.items() if present],
         ropes=list(iter_rope_parameters(text_config)),
         trained_positions=getattr(text_config, "max_position_embeddings", 0),
-        max_model_len=model.max_model_len,
-        auto_max_model_len=model.original_max_model_len == -1,
-        in_transformers=model.using_transformers_backend(),
-        remote_code=model.trust_remote_code,
-        load_format=loading.load_format,
+        max_model_len=model_config.max_model_len,
+        auto_max_model_len=model_config.original_max_model_len == -1,  # vLLM's value for `auto`.
+        in_transformers=model_config.using_transformers_backend(),
+        remote_code=model_config.trust_remote_code,
+        load_format=load_config.load_format,
         device=config.device_config.device_type,
-        dtype=_dtype_name(model.dtype),
-        head_dtype=_dtype_name(model.head_dtype),
-        quantization=model.quantization,
+        dtype=_dtype_name(model_config.dtype),
+        head_dtype=_dtype_name(model_config.head_dtype),
+        quantization=model_config.quantization,
         vllm_version=versions.VERSION,
         runner="v1" if versions.uses_v1_runner(config) else "v2",
         ranks=config.parallel_config.tensor_parallel_size,
@@ -96,13 +96,16 @@ def _facts_of(config: Any, model: Any, loading: Any, folder: Path) -> ModelFacts
 
 
 def check_windows(config: Any) -> None:
-    """Refuse, without building the model, the families that are known to get a cache group that `_window` refuses."""
+    """Refuse the model families whose windows are known not to be storable.
+
+    `_window` would refuse them too, but only after the weights are downloaded and loaded.
+    """
     family = config.model_config.hf_config.model_type
     is_hybrid = not config.scheduler_config.disable_hybrid_kv_cache_manager
     if family.startswith("llama4") and config.model_config.attention_chunk_size and is_hybrid:
-        raise unstorable(*_CHUNKED_WINDOW)
+        raise _chunked_window_error()
     if family == "deepseek_v41" and getattr(config.cache_config, "swa_bounded_replay", False):
-        raise unstorable(*_REPLAYED_WINDOW)
+        raise _replayed_window_error()
 
 
 def rank_cache(config: Any, cache_config: Any, caches: Mapping[str, Any]) -> RankCache:
@@ -147,8 +150,8 @@ def read_cache(
             if name in layers_with_cache and group.prefix_cacheable:
                 if name not in modules:
                     raise unstorable(f"state outside its layers ({name})")
-                views[name] = _views(name, modules[name], spec, caches[name], cache_config.num_blocks)
-                if isinstance(spec, MambaSpec):
+                views[name] = _checked_views(name, modules[name], spec, caches[name], cache_config.num_blocks)
+                if isinstance(spec, MambaSpec):  # Its first tensor is the convolution state.
                     views[name][0] = _without_drafts(views[name][0], modules[name], draft_tokens)
                 layers.append(_layer_facts(name, modules[name], spec, views[name], ranks))
         groups.append(CacheGroupFacts(window, group.block_size, layers))
@@ -158,7 +161,8 @@ def read_cache(
 def _window(group: versions.CacheGroup) -> int | None:
     """Return a cache group's window in tokens, or None for full attention.
 
-    The manager is matched by its exact name. Admission knows the rules of only these, and their subclasses differ.
+    The manager is matched by its exact name. `host.block_usage` has rules for only these classes, and their subclasses
+    allocate differently. `CircularBuffer` is a ring buffer, which is not prefix-cached and so has no layers to store.
     """
     match group.manager.removesuffix("Manager"):
         case "FullAttention" | "CircularBuffer":
@@ -166,23 +170,32 @@ def _window(group: versions.CacheGroup) -> int | None:
         case "SlidingWindow" if group.prefix_cacheable and group.sliding_window:
             return max(group.sliding_window, STATE_WINDOW + 1)  # It must not be mistaken for recurrent state.
         case "SlidingWindow":
-            raise unstorable(*_REPLAYED_WINDOW)
+            raise _replayed_window_error()
         case "Mamba":  # With prefix caching, vLLM always aligns states with blocks.
             return STATE_WINDOW
         case "ChunkedLocalAttention":
-            raise unstorable(*_CHUNKED_WINDOW)
+            raise _chunked_window_error()
         case other:
             raise unstorable(f"{other} layers")
 
 
-def _views(name: str, module: Any, spec: Any, registered: Tensor, blocks: int) -> list[Tensor]:
+def _chunked_window_error() -> Exception:
+    return unstorable("chunked local attention", "add --disable-hybrid-kv-cache-manager to --vllm-args")
+
+
+def _replayed_window_error() -> Exception:
+    return unstorable("a window that vLLM replays after a hit", "add --no-swa-bounded-replay to --vllm-args")
+
+
+def _checked_views(name: str, module: Any, spec: Any, registered: Tensor, blocks: int) -> list[Tensor]:
     """Return the layer's own tensors by block, and check them against the size and place that vLLM has allocated.
 
-    The registered tensor is not enough: it includes the gaps between states, and where a layer spreads its kernel
-    blocks over a padded page, it has the wrong bytes.
+    `registered` is the tensor that vLLM gives to connectors. It serves only to locate the blocks, because it includes
+    the gaps between states, and has the wrong bytes where a layer spreads its kernel blocks over a padded block.
     """
     tensors = module.kv_cache if isinstance(spec, MambaSpec) else [module.kv_cache]
-    block_stride = len(registered) // blocks * registered.stride(0) * registered.element_size()
+    indices_per_block = len(registered) // blocks
+    block_stride = indices_per_block * registered.stride(0) * registered.element_size()  # In bytes.
     try:
         views = [by_block(tensor, blocks, block_stride) for tensor in tensors]
     except ValueError as error:
@@ -232,13 +245,19 @@ def _layer_facts(name: str, module: Any, spec: Any, views: Sequence[Tensor], ran
 
 
 def _axes(view: Tensor) -> list[tuple[int, int]]:
-    """Return the position and size of a block's axes in memory order. Strides could depend on the cache's size."""
+    """Return the position and size of a block's axes in memory order.
+
+    These go into the fingerprint in place of the strides, which could depend on the cache's size.
+    """
     order = sorted(range(1, view.dim()), key=view.stride)
     return [(axis, view.shape[axis]) for axis in order if view.shape[axis] > 1]
 
 
 def _hardware(spec: Any, device: torch.device) -> object:
-    """Describe the hardware where a backend may choose its packing by it: on any CPU, and for quantized values."""
+    """Describe the hardware if the layout of a layer's bytes may depend on it, and return None otherwise.
+
+    An attention backend may choose its layout by the hardware on any CPU, and on a GPU for a quantized KV cache.
+    """
     if device.type == "cpu":
         return platform.machine(), torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()
     quantized = not isinstance(spec, MambaSpec) and spec.dtype.itemsize == 1

@@ -3,7 +3,7 @@
 This runs in the host, the worker's child process for vLLM, where `host.server` drives the `Core`. Only the connector
 and `_reserve_copiers` also run in the ranks, vLLM's workers for each GPU. A job is one of the worker's requests.
 
-One step goes through these calls:
+One step goes through these calls. The server passes the lock and the `on_...` callbacks to `Core.observe_steps`.
 
     Core.step
       HostScheduler.schedule             grows reservations, lets vLLM schedule, and calls `on_scheduled`
@@ -11,16 +11,16 @@ One step goes through these calls:
       HostScheduler.update_from_output   calls `on_nan`, lets vLLM handle the output, and calls `on_done`
 
 With async scheduling, the output is that of the previous step. Most methods of the connector and the scheduler override
-vLLM's, which `overrides` verifies.
+vLLM's. The decorator `overrides` fails at import if vLLM lacks one of them, except for the new names in `adds`.
 
-The scheduler adds two conditions to vLLM's own:
+The scheduler adds three rules to vLLM's own:
 
 - A request generates only the tokens that the worker has reserved, and then waits for its reservation to grow.
   `BlockBudget` lets it start (`fits`) or grow (`grant_growth`) only if the blocks suffice. The budget caches sums over
   the running requests, and `invalidate` resets the sums whenever a request may advance or end.
-- A prefill stops before an image that is not preprocessed yet. In `request.images`, `waits_for` returns the first such
-  image, and `is_blocked` tells whether it is the request's very next one. `inputs` has the preprocessed images from
-  index `first` on, and `move_to` frees those before a position.
+- A prefill stops before an image that is not preprocessed yet. Another thread does that work, and `request.images`
+  tracks its progress.
+- In a recurrent model, a prefill step ends at each position whose state the worker will store.
 """
 
 from __future__ import annotations
@@ -59,11 +59,16 @@ from segue_worker.engines.vllm.host.protocol import (
 
 @overrides(adds=("_ignore",))
 class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
-    """A KV connector that takes no part in steps, and so works with full CUDA graphs."""
+    """A KV connector that takes no part in steps, and so works with full CUDA graphs.
+
+    Segue copies KV cache on its own threads. It uses a connector to get at the ranks' KV cache tensors (in the subclass
+    `SegueConnector`) and at the scheduler's cache manager, and to see a request's blocks before vLLM frees them.
+    """
 
     # Only the scheduler's instance has these.
     cache_manager: Any
-    on_finished: Callable[[int, Sequence[Sequence[int]]], None]  # Receives a job, and its block ids by cache group.
+    # Receives a finished job and its block ids by cache group. `Core.observe_steps` forwards this to `on_freeing`.
+    on_finished: Callable[[int, Sequence[Sequence[int]]], None]
 
     def _ignore(self, *args: Any, **kwargs: Any) -> None:
         pass
@@ -125,6 +130,7 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
             for request_id, indices in step.scheduled_encoder_inputs.items():
                 request = self.requests[request_id]
                 for index in indices:
+                    # `inputs` has the futures of the images from index `first` on. A scheduled image's is done.
                     preprocessed = request.images.inputs[index - request.images.first].result()
                     send_encoder_input(step, request, index, preprocessed)
 
@@ -161,21 +167,22 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
         self.accepted_tokens += num_accepted_tokens
 
     def _handle_blocked_waiting_request(self, request: Any) -> bool:
-        """Return whether a waiting request may start in this step."""
-        if request.images and request.images.is_blocked():
+        """Return whether a waiting request may start in this step. Despite the name, vLLM asks this for each one."""
+        if request.images and request.images.is_blocked():  # Its next image is not preprocessed yet.
             return False
-        # A connector can also delay a request, but vLLM ignores that if the request asks for prompt logprobs.
+        # The budget is checked here, because vLLM would ignore a connector's delay of a request with prompt logprobs.
         return super()._handle_blocked_waiting_request(request) and self.core.budget.fits(request)
 
     def _try_schedule_encoder_inputs(self, request: Any, start: int, count: int, *args: Any, **kwargs: Any) -> Any:
         # vLLM calls this whenever it schedules a request with images, and would fail on an image without pixels.
         # So the step's `count` tokens must end before the first image that is not preprocessed yet.
-        request.images.move_to(start)
-        if request.images.is_blocked():
+        request.images.move_to(start)  # This frees the images that the prefill has passed.
+        if request.images.is_blocked():  # The very next image is missing.
             count = 0
         else:
-            missing = request.images.waits_for()
+            missing = request.images.waits_for()  # The span of a later image that is missing, or None.
             if missing:
+                # A draft model reads the inputs of `num_prefill_lookahead` tokens beyond the step.
                 tokens_before_image = missing.start - self.num_prefill_lookahead - start
                 count = max(0, min(count, tokens_before_image))
         return super()._try_schedule_encoder_inputs(request, start, count, *args, **kwargs)
@@ -187,7 +194,7 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
     def _mamba_block_aligned_split(self, request: Any, count: int, cached: int = 0, external: int = 0) -> Any:
         # vLLM calls this to choose the length of a prefill step of a recurrent model. Overriding it is the only way to
         # choose the positions at which states are saved, because a connector has no hook for that.
-        count = self.core.stop_at_states(request, request.num_computed_tokens + cached, count)
+        count = self.core.limit_step_to_next_state(request, request.num_computed_tokens + cached, count)
         return super()._mamba_block_aligned_split(request, count, cached, external)
 
     def _scheduled_range(self, request_id: str, count: int) -> ScheduledRange:
@@ -242,9 +249,13 @@ class Core:
         self.connector: PassiveConnector = self.scheduler.connector
         self.page_size: int = self.scheduler.block_size
 
-        sizes = self.connector.cache_manager.coordinator.group_block_sizes
-        full = (index for group in model.layout.groups if not group.window for index in model.cache_groups[group.name])
-        self._full_blocks_per_page = {index: self.page_size // sizes[index] for index in full}  # By cache group.
+        block_sizes = self.connector.cache_manager.coordinator.group_block_sizes
+        self._full_blocks_per_page = {  # By the index of each full-attention cache group.
+            index: self.page_size // block_sizes[index]
+            for group in model.layout.groups
+            if not group.window
+            for index in model.cache_groups[group.name]
+        }
         self.pool = VllmBlockPool(self.connector.cache_manager, self.page_size, model)
         self.budget = BlockBudget(engine, model)
 
@@ -312,26 +323,31 @@ class Core:
     def shared_tokens(self, request: Any) -> int:
         """Return how much of a scheduled request's input earlier requests have computed, or 0 if that is not known.
 
-        The router's figure covers all workers. vLLM's is the full-attention prefix on this device, and is set only if
-        that prefix is longer than the cache hit, for lack of a recurrent state or a window.
+        This is the larger of two estimates. `request.shared_tokens` comes from the router, and covers all workers.
+        vLLM's `shared_prefix_boundary` is the full-attention prefix on this device. It is set only if that prefix is
+        longer than the cache hit, for lack of a recurrent state or a window.
         """
         return int(max(request.shared_tokens, request.shared_prefix_boundary))
 
-    def stop_at_states(self, request: Any, start: int, count: int) -> int:
-        """Shorten a prefill step of `count` tokens so that it ends wherever the worker will store a recurrent state.
+    def limit_step_to_next_state(self, request: Any, start: int, count: int) -> int:
+        """Return how many of the `count` tokens from `start` a prefill step of a recurrent model may compute.
 
-        Only the end of a step leaves a state. The stop at the last page also keeps vLLM from saving that state in
-        mid-step, which would take another block.
+        Only the end of a step leaves a state, so a step must end wherever the worker will store one: at the last chunk
+        of the shared prefix, and at the input's last chunk. A third stop, at the input's last page, keeps vLLM from
+        saving that state in mid-step, which would take another block.
+
+        With pages of 128 tokens, chunks of 256, an input of 1,000 and a shared prefix of 300, the stops are at 256,
+        768 and 896.
         """
-        # A drafter that reads ahead cannot stop any closer to the end of the input.
-        last = request.num_tokens - max(1, self.scheduler.num_prefill_lookahead)
-        if start >= last:
+        # A stop must lie before the input's last token, and before all the tokens that a draft model reads ahead.
+        latest_stop = request.num_tokens - max(1, self.scheduler.num_prefill_lookahead)
+        if start >= latest_stop:
             return count
 
         chunk = self._model.layout.chunking.chunk_tokens
-        shared_prefix_end = min(self.shared_tokens(request), last) // chunk * chunk
-        last_chunk_end = last // chunk * chunk
-        last_page_end = last // self.page_size * self.page_size
+        shared_prefix_end = min(self.shared_tokens(request), latest_stop) // chunk * chunk
+        last_chunk_end = latest_stop // chunk * chunk
+        last_page_end = latest_stop // self.page_size * self.page_size
         for stop in (shared_prefix_end, last_chunk_end, last_page_end):
             if stop > start:
                 count = min(count, stop - start)
@@ -342,7 +358,7 @@ class Core:
 
         With two pages, the tables [a0, a1] and [b0, b1, b2, b3] give [a0, b0, b1, a1, b2, b3].
         """
-        columns = []  # Each has one block of every page.
+        columns = []  # Each has one block of every page. In the example, they are [a0, a1], [b0, b2] and [b1, b3].
         for index, count in self._full_blocks_per_page.items():
             columns += [tables[index][first::count] for first in range(count)]
         return list(chain.from_iterable(zip(*columns, strict=False)))

@@ -7,6 +7,10 @@ image, which spell its digest and size (see `segue.images`). The ingress has com
     load_processor           at startup           checks the rule against the model's real processor
     ImageProcessor.expand    for each request     puts the model's own tokens in place of the spans, reading no image
     ImageProcessor.process   before a step        turns one image's pixels into the vision encoder's input
+
+For example, a Qwen model cuts an image into a grid of 3 by 2 cells. Its span then has 8 ids, which `expand` replaces by
+`<|vision_start|>`, 6 times the placeholder `<|image_pad|>`, and `<|vision_end|>`. vLLM later puts the encoder's
+embeddings at the placeholders. The marker is the text that stands for an image before the processor has expanded it.
 """
 
 from __future__ import annotations
@@ -40,10 +44,10 @@ from segue_worker.engines.vllm.host.protocol import Submit
 
 MAX_PROCESSED_PIXELS = 1 << 21  # It admits 1920 by 1080 pixels.
 _CHECKED_SIZES = ((1500, 1500), (40, 30), (90, 1300))  # A large, a tiny and a narrow image, to test the rule.
-_GRID = "image_grid_thw"
-_MAX_REASON_CHARS = 300
+_GRID_FIELD = "image_grid_thw"  # An image's size in patches: time, height and width.
+_MAX_REASON_CHARS = 300  # For the message of a `TextOnlyError`.
 # The engine arguments that turn images on.
-_ARGUMENTS: Mapping[str, Any] = {
+_IMAGE_ARGUMENTS: Mapping[str, Any] = {
     "language_model_only": False,
     "skip_tokenizer_init": False,
     "limit_mm_per_prompt": {"image": MAX_IMAGES, "video": 0, "audio": 0},
@@ -77,19 +81,19 @@ def load_processor(text_only: Any, configure: Callable[[Mapping[str, Any]], Any]
         TextOnlyError: If the model cannot take images, for any reason.
     """
     model = text_only.model_config
-    kind = model.hf_config.model_type
+    model_type = model.hf_config.model_type
     if not model.is_multimodal_model:
         raise TextOnlyError("it has no vision encoder")
     # A family is a set of model types whose images follow the same rule.
-    family = next((name for name, family in FAMILIES.items() if kind.startswith(family.model_types)), None)
+    family = next((name for name, family in FAMILIES.items() if model_type.startswith(family.model_types)), None)
     if family is None:
-        raise TextOnlyError(f"Segue has no rule for the images of {kind} models")
+        raise TextOnlyError(f"Segue has no rule for the images of {model_type} models")
     if getattr(model.multimodal_config.limit_per_prompt.get("image"), "count", None) == 0:
         raise TextOnlyError("its worker has an image limit of 0 in --limit-mm-per-prompt")
 
     try:
         if _has_vision_weights(Path(model.model)):
-            return ImageProcessor(configure(_ARGUMENTS), family)
+            return ImageProcessor(configure(_IMAGE_ARGUMENTS), family)
     except Exception as error:  # Files or packages may be missing.
         without_path = str(error).replace(model.model, ".")
         one_line = " ".join(without_path.split())
@@ -105,6 +109,13 @@ def _has_vision_weights(folder: Path) -> bool:
 def _tensor_names(file: Path) -> list[str]:
     with safe_open(file, "pt") as tensors:
         return list(tensors.keys())
+
+
+def _effective_settings(processor: Any, overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a transformers processor's image settings with the operator's overrides. `size` is merged key by key."""
+    defaults = processor.image_processor.to_dict() | {"image_seq_len": getattr(processor, "image_seq_len", None)}
+    size = {**(defaults.get("size") or {}), **overrides.get("size", {})}
+    return {**defaults, **overrides, "size": size}
 
 
 class ImageProcessor:
@@ -123,43 +134,48 @@ class ImageProcessor:
         self._processor = MULTIMODAL_REGISTRY.create_processor(model)
         info = self._processor.info
 
-        # The effective settings are the model's own, overridden by the operator's --mm-processor-kwargs.
-        options = model.multimodal_config
-        given = options.mm_processor_kwargs or {}
-        given = {**given, **given.get("images_kwargs", {})}
+        multimodal_config = model.multimodal_config
+        overrides = multimodal_config.mm_processor_kwargs or {}  # The operator's --mm-processor-kwargs.
+        overrides = {**overrides, **overrides.get("images_kwargs", {})}
         processor = info.get_hf_processor()
-        settings = processor.image_processor.to_dict() | {"image_seq_len": getattr(processor, "image_seq_len", None)}
-        settings |= given | {"size": {**(settings.get("size") or {}), **given.get("size", {})}}
+        processor_settings = _effective_settings(processor, overrides)
+        rule_settings = FAMILIES[family].settings(processor_settings)  # The few that decide an image's tokens.
 
-        # Scale large images down, unless the operator has chosen a size.
-        limits = FAMILIES[family].settings(settings)
-        is_size_given = "max_pixels" in given or "size" in given
-        if limits.get("max_pixels", 0) > MAX_PROCESSED_PIXELS and not is_size_given:
-            limits["max_pixels"] = MAX_PROCESSED_PIXELS
-            size = {"shortest_edge": limits["min_pixels"], "longest_edge": MAX_PROCESSED_PIXELS}
-            options.mm_processor_kwargs = {**(options.mm_processor_kwargs or {}), "size": size}
-        self.rule = ImageRule(family, limits, FAMILIES[family].marker)
-        backend = processor.image_processor.backend, options.mm_device_do_normalize, options.mm_encoder_attn_dtype
-        self.settings = json.loads(json.dumps([settings, limits, backend], default=str))
+        # Scale large images down, unless the operator has chosen a size. The rule and vLLM's config must both change.
+        is_size_given = "max_pixels" in overrides or "size" in overrides
+        if rule_settings.get("max_pixels", 0) > MAX_PROCESSED_PIXELS and not is_size_given:
+            rule_settings["max_pixels"] = MAX_PROCESSED_PIXELS
+            # Despite their names, both of these are areas in pixels.
+            size = {"shortest_edge": rule_settings["min_pixels"], "longest_edge": MAX_PROCESSED_PIXELS}
+            multimodal_config.mm_processor_kwargs = {**(multimodal_config.mm_processor_kwargs or {}), "size": size}
+        self.rule = ImageRule(family, rule_settings, FAMILIES[family].marker)
+
+        numerics = (
+            processor.image_processor.backend,
+            multimodal_config.mm_device_do_normalize,
+            multimodal_config.mm_encoder_attn_dtype,
+        )
+        # The round trip turns every value into plain JSON.
+        self.settings = json.loads(json.dumps([processor_settings, rule_settings, numerics], default=str))
 
         # Look up all ids now, because later only the thread that preprocesses may use the tokenizer.
         tokenizer = info.get_tokenizer()
-        self._placeholder = processor.image_token_id
-        self._marker = tokenizer.encode(self.rule.marker, add_special_tokens=False)
-        self._ids = {text: tokenizer.encode(text, add_special_tokens=False)[0] for text in ("\n", "\n\n")}
-        self._ids |= tokenizer.get_added_vocab()
+        self._placeholder_id = processor.image_token_id
+        self._marker_ids = tokenizer.encode(self.rule.marker, add_special_tokens=False)
+        self._ids_by_text = {text: tokenizer.encode(text, add_special_tokens=False)[0] for text in ("\n", "\n\n")}
+        self._ids_by_text |= tokenizer.get_added_vocab()
 
-        for sides in _CHECKED_SIZES:
+        for sides in _CHECKED_SIZES:  # `process` raises if the rule mispredicts an image.
             self.process(PIL.Image.new("RGB", sides))
-        self._check_steps()
+        self._configure_scheduler()
 
     def process(self, pixels: PIL.Image.Image) -> Any:
         """Return the encoder's input for an image. Raise `InvalidJobError` if the rule has mispredicted its tokens."""
-        inputs = ProcessorInputs(self._marker, self._processor.info.parse_mm_data({"image": [pixels]}))
+        inputs = ProcessorInputs(self._marker_ids, self._processor.info.parse_mm_data({"image": [pixels]}))
         result = self._processor.apply(inputs, TimingContext(enabled=False))
         (item,) = result["mm_kwargs"]["image"]
 
-        ids, grid = self._predict(*pixels.size)
+        ids, grid = self._apply_rule(*pixels.size)
         has_predicted_tokens = result["prompt_token_ids"] == ids.tolist()
         if not has_predicted_tokens or not all(grid[key].data.equal(item[key].data) for key in grid):
             raise InvalidJobError(f"the processor and Segue's rule disagree on an image of {pixels.size} pixels")
@@ -188,8 +204,8 @@ class ImageProcessor:
         embedding_spans = []
         for start, end, image in spans:
             check_size(image.width, image.height)
-            ids, grid = self._predict(image.width, image.height)
-            embedded = np.flatnonzero(ids == self._placeholder)  # The other ids are text, such as separators.
+            ids, grid = self._apply_rule(image.width, image.height)
+            embedded = np.flatnonzero(ids == self._placeholder_id)  # The other ids are text, such as separators.
             name = f"an image of {image.width} by {image.height} pixels"
             if len(ids) != end - start:
                 raise InvalidJobError(f"{name} takes {len(ids)} tokens, but the prompt has {end - start} for it")
@@ -200,9 +216,10 @@ class ImageProcessor:
             # vLLM wants the range from the first embedding to the last, and a mask if there is text in between.
             first = int(embedded[0])
             stop = int(embedded[-1]) + 1
-            mask = None if len(embedded) == stop - first else torch.from_numpy(ids[first:stop] == self._placeholder)
+            mask = None if len(embedded) == stop - first else torch.from_numpy(ids[first:stop] == self._placeholder_id)
             place = PlaceholderRange(start + first, stop - first, mask)
-            # The root differs between tenants and after a purge, which keeps their entries in the encoder cache apart.
+            # The identifier is the key in vLLM's encoder cache. `submit.root` is a hash that differs between tenants
+            # and after a purge, so their entries stay apart.
             identifier = submit.root.hex() + image.digest
             features.append(MultiModalFeatureSpec(grid, "image", identifier, place))
             embedding_spans.append(ImageSpan(start + first, start + stop, image))
@@ -210,23 +227,32 @@ class ImageProcessor:
         images = JobImages(embedding_spans, files, submit.pinned_tokens, tenant=submit.root)
         return ExpandedPrompt(TokenIds.from_bytes(expanded.tobytes()), features, images)
 
-    def _predict(self, width: int, height: int) -> tuple[Any, Any]:
-        """Return an image's token ids, and the part of the encoder's input from which M-RoPE takes its positions."""
+    def _apply_rule(self, width: int, height: int) -> tuple[Any, Any]:
+        """Predict the processor's output for an image of this size in pixels.
+
+        Returns:
+            The token ids as a numpy array, and the image's grid as a `MultiModalKwargsItem`. The grid is the only part
+            of the encoder's input that M-RoPE needs for its positions, and is empty for a model without M-RoPE.
+        """
         layout = self.rule.layout(width, height)
         model = self.config.model_config
         grid = MultiModalKwargsItem({})
         if model.uses_mrope:
-            merge = model.hf_config.vision_config.spatial_merge_size
+            merge = model.hf_config.vision_config.spatial_merge_size  # Patches along each side of a cell.
             patches = torch.tensor([1, layout.rows * merge, layout.columns * merge])
-            grid[_GRID] = MultiModalFieldElem(patches, MultiModalBatchedField(keep_on_cpu=True))
+            grid[_GRID_FIELD] = MultiModalFieldElem(patches, MultiModalBatchedField(keep_on_cpu=True))
         texts, counts = zip(*layout.tokens, strict=True)
-        return np.repeat([self._ids[text] for text in texts], counts), grid
+        return np.repeat([self._ids_by_text[text] for text in texts], counts), grid
 
-    def _check_steps(self) -> None:
-        """Keep an image in one step if the model needs that. Raise `ValueError` if the settings rule out images."""
-        steps = self.config.scheduler_config
+    def _configure_scheduler(self) -> None:
+        """Change `self.config` so that no step splits an image, if the model needs that.
+
+        Raises:
+            ValueError: If the scheduler's settings rule out images.
+        """
+        scheduler_config = self.config.scheduler_config
         model = self.config.model_config
-        if not steps.enable_chunked_prefill:
+        if not scheduler_config.enable_chunked_prefill:
             raise ValueError("a prefill must be able to wait for an image, so remove --no-enable-chunked-prefill")
         # In the next two cases, a job could finish an image only once its next image is preprocessed. That can
         # deadlock: the job occupies the encoder's cache, while jobs that wait for that cache hold all the memory for
@@ -238,9 +264,14 @@ class ImageProcessor:
 
         if model.is_mm_prefix_lm:
             # An image's tokens attend to each other, so the KV cache is wrong if a step has only the first of them.
-            steps.disable_chunked_mm_input = True
+            scheduler_config.disable_chunked_mm_input = True
             largest = self._processor.info.get_mm_max_tokens_per_item(model.max_model_len, {"image": 1})["image"]
+            # The margin beside the image is twice the tokens of one decode step, including draft tokens.
             needed = largest + 2 * (1 + self.config.num_speculative_tokens)
-            limits = steps.max_num_batched_tokens, steps.max_num_scheduled_tokens, steps.long_prefill_token_threshold
-            if min(filter(None, limits)) < needed:
+            limits = (
+                scheduler_config.max_num_batched_tokens,
+                scheduler_config.max_num_scheduled_tokens,
+                scheduler_config.long_prefill_token_threshold,
+            )
+            if min(filter(None, limits)) < needed:  # A limit of 0 or None is not set.
                 raise ValueError(f"an image must fit one step, so raise --max-num-batched-tokens to {needed}")
