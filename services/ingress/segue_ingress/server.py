@@ -154,7 +154,7 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
     service.on_close("background lease", api.holder.release)
     service.spawn(api.holder.keep_lease(), "background lease")
     service.spawn(api.holder.sync_periodically(), "background writes")
-    service.spawn(api.holder.delete_refused(), "background deletions")
+    service.spawn(api.holder.delete_unconfirmed(), "background deletions")
     service.spawn(api.feeds.run(), "background reads")
     service.on_drain(ingress.drain)
     service.spawn(server.run(), "http server")

@@ -13,10 +13,13 @@ A model that explains tool calling, or that plans a call in its reasoning, write
 In a quotation or in reasoning, calls are therefore first read in a dry run, which reports nothing. If they turn out to
 count, the scanner is rewound and they are read again.
 
-`calls.CallReader` reads the markup of calls itself. Calls begin at an opener. That is the start marker (`calls.start`),
-such as `<tool_call>`, or the beginning of a call's head (`calls.head_start`), such as `<function=`, since models
-sometimes leave the marker out. If the plan is `fully_constrained`, a grammar dictates the whole content, which is then
-either calls or text.
+A `CallReader` reads the markup of calls itself. Calls begin at an opener. That is the start marker, such as
+`<tool_call>`, or the beginning of a call's head, such as `<function=`, since models sometimes leave the marker out. If
+the request's `OutputPlan` is `fully_constrained`, a grammar dictates the whole content, which is then either calls or
+text.
+
+A marker is usually one control token, which the scanner's text has as one reserved character, a sentinel. The same
+marker spelled in ordinary tokens (`<`, `tool`, `_call`, `>`) is then only text.
 
 The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `at`, `peek` and `look`
 only examine the text, while `advance`, `take_until` and `copy_until` consume it. Its `cut_short` says that a limit such
@@ -34,7 +37,7 @@ from segue_ingress.parsing.nesting import DoubtfulCallError
 from segue_ingress.parsing.quotation import Quotation
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, discard
 
-_TAG = re.compile(r"(?s:.)[^<>\n]{0,258}>?")  # From "<" to the end of its tag.
+_TAG = re.compile(r"(?s:.)[^<>\n]{0,258}>?")  # From "<" to the end of its tag, up to a maximum length.
 
 
 class _DryRunListener:
@@ -60,13 +63,14 @@ class ContentReader:
     Args:
         plan: The expected shape of the answer.
         scanner: The text.
-        sink: Receives the text outside calls. Its control tokens are still `sentinels`.
+        sink: Receives the text outside calls. Its control tokens are still sentinels.
         listener: Receives the calls that count.
         is_reasoning: Whether the text is reasoning, in which control tokens are never dropped.
 
     Attributes:
         calls: Reads the calls that count.
-        quoted_until: The position up to which a quotation that began in the reasoning may reach. `parser` sets it.
+        quoted_until: If a quotation began in the reasoning and closes in the content, the position at which it closes.
+            Calls before that position count as quoted. `parser` sets it.
         may_be_interrupted: Whether the text is reasoning that an end marker has closed, perhaps in the middle of a call
             or of a quotation. `parser` sets it.
     """
@@ -81,23 +85,25 @@ class ContentReader:
         self._scanner = scanner
         self._sink = sink
         self._is_reasoning = is_reasoning
-        # With `tool_choice: none`, calls must still be recognized in order to be dropped.
+        # With `tool_choice: none`, the plan is `exclusive` without tools. Calls must then be found to drop them.
         self._may_call = bool(plan.tools) or plan.exclusive
         self._quotation = Quotation(plan.open_quotation)
         self._control_tokens = [(start,) for start in scanner.sentinels.markup_starts]
         self._dry_run_end = 0  # The position up to which a dry run has already read.
 
         # A call's head, such as `<function=f>`, normally counts even without the start marker. Once the model has
-        # written that marker in ordinary tokens, it is quoting the format, so a head in ordinary tokens counts no more.
+        # written that marker in ordinary tokens, it describes the format, so a head in ordinary tokens counts no more.
         self._allow_head_start = True
-        self._quoted_start: Pattern = ()  # The marker in ordinary tokens. An empty pattern never matches.
+        self._spelled_start: Pattern = ()  # The marker in ordinary tokens. An empty pattern never matches.
         start_marker = plan.call_format.start_marker
         head_is_plain_text = self.calls.head_start and not self.calls.head_is_token
         if head_is_plain_text and scanner.sentinels.has_token(start_marker):
-            self._quoted_start = (start_marker,)
+            self._spelled_start = (start_marker,)
 
     def read(self, *stops: Pattern) -> Reading[None]:
-        """Read to the end of the text, or to one of `stops` outside calls. A `fully_constrained` plan ignores `stops`.
+        """Read to the end of the text, or to one of `stops` outside calls.
+
+        The stops are the markers at which reasoning or another message begins. A `fully_constrained` plan ignores them.
 
         Raises:
             DoubtfulCallError: If a call's end is ambiguous.
@@ -119,7 +125,7 @@ class ContentReader:
         while True:
             # Stream text up to the next markup. The whitespace before it is held back, because a call absorbs it.
             openers = self._call_openers()
-            markup = [*openers, *stops, *self._control_tokens, self._quoted_start]
+            markup = [*openers, *stops, *self._control_tokens, self._spelled_start]
             if not (yield from scanner.copy_until(markup, self._emit_text, trim=True)):
                 return
             pieces: list[str] = []
@@ -132,14 +138,14 @@ class ContentReader:
                 yield from self._read_from_opener(space)
                 continue
 
-            # The markup is no opener. It is the quoted start marker, markup that stays text, a stop, or a stray token.
+            # The markup is no opener. It is the spelled marker, markup that stays text, a stop, or a stray token.
             self._sink(space)
-            if (yield from scanner.at(self._quoted_start)):
+            if (yield from scanner.at(self._spelled_start)):
                 self._allow_head_start = False
                 self._emit_text(scanner.advance(1))
             elif self._is_reasoning or (yield from self._quotation.is_closed_ahead(scanner)):
                 self._emit_text((yield from self._take_markup()))
-            elif (yield from scanner.at(*stops)) and (yield from self._may_stop()):
+            elif (yield from scanner.at(*stops)) and (yield from self._is_real_stop()):
                 self._quotation = Quotation()
                 return
             else:
@@ -153,10 +159,11 @@ class ContentReader:
             return [self.calls.start, self.calls.head_start]
         return [self.calls.start]
 
-    def _may_stop(self) -> Reading[bool]:
+    def _is_real_stop(self) -> Reading[bool]:
         """Return whether the stop that comes next really ends the content.
 
         Most models reason only at the start. For them, a later start of reasoning counts only if its end follows.
+        The exceptions are Gemma 4 (`reasoning_recurs`) and gpt-oss (`channels`).
         """
         scanner = self._scanner
         plan = self._plan
@@ -183,8 +190,12 @@ class ContentReader:
     def _read_from_opener(self, space: str) -> Reading[None]:
         """Read from the opener of a call on. `space` is the whitespace before it, which is text unless calls count."""
         may_be_example = self._is_reasoning or self._is_quoted()
-        if may_be_example and not (yield from self._check_calls_count(space)):
-            return
+        if may_be_example:
+            example_end = yield from self._find_example_end()
+            if example_end is not None:
+                self._sink(space)
+                yield from self._emit_example(example_end)
+                return
         self._quotation = Quotation()
         yield from self._read_calls(space, at_opener=True)
 
@@ -211,49 +222,46 @@ class ContentReader:
             text = scanner.sentinels.markup.sub("", text)
         self._emit_text(text)
 
-    def _check_calls_count(self, space: str) -> Reading[bool]:
-        """Return whether the calls that come next in a quotation or in reasoning count.
+    def _find_example_end(self) -> Reading[int | None]:
+        """Decide whether the calls that come next, in a quotation or in reasoning, are an example. Nothing is consumed.
 
-        If they do, nothing is consumed. Otherwise they, or at least their opener, are passed on as text.
+        Returns:
+            None if the calls count. Otherwise the position up to which the text is known to be an example. That is the
+            end of the calls if they are whole or a limit has truncated them, and else the present position.
         """
         scanner = self._scanner
         quotation = self._quotation
         start = scanner.position
 
-        # 1. Find the `end` of the calls, which stays at `start` unless they are whole or a limit has truncated them.
         # Text that a dry run has already read gets no second one, or text with many openers would take quadratic time.
-        are_whole = start >= self._dry_run_end and (yield from self._dry_run())
-        end = scanner.position
-        ends_text = not (yield from scanner.peek())
-        are_truncated = ends_text and scanner.cut_short
+        are_whole = start >= self._dry_run_end and (yield from self._skip_calls())
+        are_last = not (yield from scanner.peek())
+        are_truncated = are_last and scanner.cut_short
         if not (are_whole or are_truncated):
-            end = start
             scanner.rewind(start)
+        end = scanner.position
 
-        # 2. Decide whether they count.
-        if ends_text and are_whole:
-            counts = not scanner.cut_short
+        if are_last and are_whole:
+            is_example = scanner.cut_short
         elif self._is_reasoning or quotation.in_fence or start < self.quoted_until:
-            counts = False
+            is_example = True
         else:
             # A code span is open. If it is never closed, its backtick was a mistake and quotes nothing.
-            counts = not (yield from quotation.is_closed_ahead(scanner))
+            is_example = yield from quotation.is_closed_ahead(scanner)
         scanner.rewind(start)
-        if counts:
-            return True
+        return end if is_example else None
 
-        # 3. They do not count, so pass them on as text. If they have no known end, pass on only their opener.
-        self._sink(space)
-        if end > start:
-            self._sink((yield from scanner.take_until(end)))
+    def _emit_example(self, end: int) -> Reading[None]:
+        """Pass calls that do not count on as text, up to the position `end`, or at least their opener."""
+        if end > self._scanner.position:
+            self._sink((yield from self._scanner.take_until(end)))
             # Backticks within the calls must close no quotation, so the tracker gets a neutral character instead.
-            quotation.feed("\n" if quotation.in_fence else "x")
+            self._quotation.feed("\n" if self._quotation.in_fence else "x")
         else:
             self._emit_text((yield from self._take_markup()))
-        return False
 
-    def _dry_run(self) -> Reading[bool]:
-        """Consume the calls that come next without reporting them, and return whether they are whole and valid."""
+    def _skip_calls(self) -> Reading[bool]:
+        """Consume the calls that come next in a dry run, and return whether they are whole and valid."""
         scanner = self._scanner
         listener = _DryRunListener()
         is_quoted = self._is_quoted()

@@ -31,9 +31,12 @@ An answer has one of three structures:
     Gemma 4       reasoning and content, in any order and number
     gpt-oss       Harmony messages, each with a header that says whether reasoning, text or a call follows
 
-`OutputParser` reads that structure, and `content.ContentReader` finds the calls within content. Both report to
-`_DeltaBuilder`, which leaves out the calls that the request does not allow. A quotation is a Markdown code fence or
+`OutputParser` reads that structure, and `content.ContentReader` finds the calls within content. Both report to a
+`DeltaBuilder`, which leaves out the calls that the request does not allow. A quotation is a Markdown code fence or
 code span, in which a marker such as `</think>` is only text.
+
+A marker is usually one control token. The scanner's text has each control token as one reserved character, a sentinel,
+so that ordinary tokens cannot forge it.
 
 The `OutputPlan` says what to expect:
 
@@ -42,6 +45,7 @@ The `OutputPlan` says what to expect:
     open_quotation      The prompt ends inside a quotation, because the answer continues a message.
     fully_constrained   A grammar dictates all text after the reasoning.
     exclusive           A call to a tool that is not in `tools` is dropped.
+    call_format         The model's syntax for calls. It has `channels` if it is Harmony.
 
 The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `peek` and `at` only
 examine the text, while `accept` consumes a pattern if it comes next. Its `cut_short` says that a limit such as
@@ -50,35 +54,30 @@ examine the text, while `accept` consumes a pattern if it comes next. Its `cut_s
 
 from __future__ import annotations
 
-import hashlib
 import re
 from dataclasses import replace
-from typing import NamedTuple
 
 from segue_ingress.conversation.formats import ReasoningFormat
 from segue_ingress.conversation.plan import OutputPlan
-from segue_ingress.parsing.arguments import is_json
 from segue_ingress.parsing.content import ContentReader
-from segue_ingress.parsing.deltas import Delta, ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.parsing.delta_builder import DeltaBuilder, SurplusCallError
+from segue_ingress.parsing.deltas import Delta
 from segue_ingress.parsing.nesting import DoubtfulCallError
 from segue_ingress.parsing.quotation import Quotation
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, discard
 from segue_ingress.parsing.sentinels import SKIPPED, Sentinels
 
-_NEWLINES = re.compile(rf"[\n{SKIPPED}]+")
+_NEWLINES = re.compile(rf"[\n{SKIPPED}]+")  # `SKIPPED` has the sentinels of special tokens that are no markers.
 
 # A Harmony message looks like `<|start|>assistant<|channel|>commentary to=functions.f<|message|>{...}<|end|>`.
 _HEADER_STARTS = ("<|channel|>", "<|start|>", "to=")
 _MAX_HEADER_CHARACTERS = 512
 # `<|end|>` alone is not enough, since a message about this format may spell it.
 _MESSAGE_ENDS = ("<|end|><|start|>", "<|end|><|channel|>", "<|start|>assistant")
+# This finds `functions.f` in `to=functions.f json<|message|>`.
 _RECIPIENT = re.compile(r"to=(?!assistant\b)([^<\n]{1,300}?)(?: json| code)?\s{0,8}(?:<|$)")
-_HEADER_FIELD = re.compile(r"<\|\w+\|>(assistant|analysis|commentary|final)?")
+_HEADER_FIELD = re.compile(r"<\|\w+\|>(assistant|analysis|commentary|final)?")  # Such as `<|channel|>final`.
 _ANALYSIS = re.compile(r"<\|channel\|>\s*analysis")
-
-
-class _SurplusCallError(Exception):
-    """The model made a call that must not be returned, such as a second one without `parallel_tool_calls`."""
 
 
 class OutputParser:
@@ -97,7 +96,7 @@ class OutputParser:
         self._plan = plan
         self._sentinels = Sentinels(plan.marker_ids)
         self._scanner = Scanner(self._sentinels)
-        self._output = _DeltaBuilder(plan, self._sentinels, id_seed)
+        self._output = DeltaBuilder(plan, self._sentinels, id_seed)
         self._content = ContentReader(plan, self._scanner, sink=self._output.text, listener=self._output)
         # Tracks the code fences and spans within the reasoning. It is None outside reasoning.
         self._reasoning_quotation = Quotation() if plan.reasoning_open else None
@@ -110,7 +109,7 @@ class OutputParser:
         self._scanner.feed(text)
         try:
             next(self._parse, None)
-        except (_SurplusCallError, DoubtfulCallError):
+        except (SurplusCallError, DoubtfulCallError):
             self.stopped = True
         return self._output.pop_deltas()
 
@@ -125,8 +124,8 @@ class OutputParser:
 
     def expect_reasoning_end(self) -> None:
         """Let the next end marker close the reasoning even inside a code fence, because a thinking budget forces it."""
-        if self._reasoning_quotation:
-            self._reasoning_quotation.ignored = True
+        if self._reasoning_quotation is not None:
+            self._reasoning_quotation.next_marker_is_real = True
 
     @property
     def in_reasoning(self) -> bool:
@@ -162,8 +161,9 @@ class OutputParser:
         # otherwise only the control token.
         content_stops = [*starts, end] if plan.call_format.reasoning_recurs else token_starts
 
-        # The reader of calls must know whether a grammar begins the content at the same place as the parser. The two
-        # differ after leading whitespace, which is already content to a grammar, whereas the parser skips it.
+        # A grammar for `strict` tools constrains a call without a marker only if the content begins with that call. So
+        # the reader of calls must know whether the grammar and the parser agree on where the content begins. They do
+        # not after leading whitespace, which is already content to a grammar, whereas the parser skips it.
         self._content.calls.follows_grammar = plan.reasoning_open or not (yield from scanner.peek()).isspace()
 
         # The marker is accepted even if the prompt has opened the reasoning, because some models repeat it.
@@ -212,19 +212,20 @@ class OutputParser:
         # The model or a thinking budget may close the reasoning in the middle of a call.
         reader.may_be_interrupted = yield from scanner.accept(end)
 
-        # Calls at the end of the reasoning must not count if an answer follows them. The reader already ignores the
-        # final calls of a text that was cut short, so the reasoning is then closed as if it had been.
+        # The reader counts final calls only if the model ended its turn after them, which it concludes from `cut_short`
+        # being False. If an answer follows the reasoning, the turn goes on, so `cut_short` is set then too.
         with scanner.lookahead():
             has_answer = bool((yield from scanner.skip_whitespace()))
         inner_scanner.close(cut_short=has_answer or scanner.cut_short)
-        feed("")
+        feed("")  # Let the reader finish.
 
     def _copy_reasoning(self, ends: list[Pattern], sink: Sink, *, trim: bool = False) -> Reading[None]:
         """Pass text to `sink` up to the first of `ends` that is not merely quoted in a code fence or span."""
         quotation = self._reasoning_quotation or Quotation()
         self._reasoning_quotation = quotation
         if self._plan.fully_constrained:
-            quotation.ignored = True  # The grammar ends the reasoning at the first marker, so the parser must too.
+            # The grammar ends the reasoning at the first marker, so the parser must too.
+            quotation.next_marker_is_real = True
         yield from quotation.copy_reasoning(self._scanner, ends, sink, trim=trim)
 
         # `closed_at` is where a quotation around an end marker was found to close, or 0 if there was none. That place
@@ -246,7 +247,7 @@ class OutputParser:
         text_plan = replace(plan, tools={}, exclusive=False)
         text_reader = ContentReader(text_plan, scanner, sink=output.text, listener=output)
 
-        # The plan has no header for content if the prompt has already written that header.
+        # `content_opening` is the final message's header. It is empty if the prompt has written it, so text comes next.
         if not plan.call_format.content_opening:
             yield from text_reader.read()
         while (yield from scanner.peek()):
@@ -264,7 +265,7 @@ class OutputParser:
             yield from scanner.accept(scanner.pattern("<|end|>"))
 
     def _read_header(self) -> Reading[str | None]:
-        """Consume a Harmony message's header.
+        """Consume a Harmony message's header. If the model has written its answer there, report that as text.
 
         Returns:
             - The header, if it is complete or at least names a tool.
@@ -280,140 +281,25 @@ class OutputParser:
 
         header = ""
         end = scanner.pattern("<|message|>")
-        while (character := (yield from scanner.peek())) and len(header) < _MAX_HEADER_CHARACTERS:
+        while character := (yield from scanner.peek()):
+            if len(header) >= _MAX_HEADER_CHARACTERS:
+                # No header is this long, so the model has written its answer there.
+                self._output.text(_without_header_fields(header))
+                return ""
             if (yield from scanner.accept(end)):
                 return header
             if character == "{" and _RECIPIENT.search(header):  # The model left the header's end out.
                 return header
             header += self._sentinels.decode_markers(scanner.advance(1))
 
-        # The header has no end. If it is too long, the model has written its answer there, which is therefore text.
-        text = _HEADER_FIELD.sub("", header).lstrip()
-        if character:
-            self._output.text(text)
-            return ""
-
-        # Otherwise the answer has ended. That leaves a call if the tool's name is complete.
+        # The answer has ended inside the header. That leaves a call if the tool's name is complete.
         recipient = _RECIPIENT.search(header)
         if recipient and recipient[0].endswith("<"):  # The next token has begun, so the name is not truncated.
             return header
         if not scanner.cut_short:
-            self._output.text(text.rstrip())
+            self._output.text(_without_header_fields(header).rstrip())
         return None
 
 
-class _FinishedCall(NamedTuple):
-    name: str
-    arguments: str
-
-
-class _DeltaBuilder:
-    """Turns the parts of an answer into deltas, leaving out the calls that the client must not get.
-
-    It is a `calls.CallListener`, so it receives `start_call`, `arguments` and `end_call` for each call.
-
-    Under a grammar that forbids prose, a small model may repeat its calls instead of ending its turn. A call is then
-    held back for as long as it equals the beginning of an earlier one. It is sent as soon as it differs. If it is
-    completed without differing, `_SurplusCallError` ends the answer.
-
-    Attributes:
-        call_incomplete: Whether the last call's JSON was left open.
-    """
-
-    def __init__(self, plan: OutputPlan, sentinels: Sentinels, id_seed: str) -> None:
-        self.call_incomplete = False
-        self._sentinels = sentinels
-        self._id_seed = id_seed
-        self._plan = plan
-        self._deltas: list[Delta] = []
-        self._pieces: list[str] = []  # More text of the last delta, which would be slow to join piece by piece.
-        self._calls: list[_FinishedCall] = []
-
-        # The current call. Its name is None between calls, and during a call that is left out.
-        self._name: str | None = None
-        self._arguments: list[str] = []
-        self._duplicate_of: list[str] = []  # The arguments of the earlier calls that it has equalled so far.
-        self._compared_length = 0  # The number of characters of its arguments that have been compared with those.
-
-    def pop_deltas(self) -> list[Delta]:
-        """Return the deltas since the last time."""
-        self._join_pieces()
-        deltas = self._deltas
-        self._deltas = []
-        return deltas
-
-    def reasoning(self, text: str) -> None:
-        self._add(ReasoningDelta(self._sentinels.decode_markers(text)))
-
-    def text(self, text: str) -> None:
-        self._add(TextDelta(self._sentinels.decode_markers(text)))
-
-    def start_call(self, name: str) -> None:
-        plan = self._plan
-        forwards_unknown_tools = bool(plan.tools) and not plan.exclusive
-        if name not in plan.tools and not forwards_unknown_tools:
-            return
-        if self._calls:
-            if not plan.parallel:
-                raise _SurplusCallError
-            # After invalid JSON, this apparent call may be the rest of a string with an unescaped quote.
-            if not is_json(self._calls[-1].arguments):
-                raise _SurplusCallError
-
-        self._name = name
-        self._arguments = []
-        self._compared_length = 0
-        self._duplicate_of = []
-        if plan.fully_constrained:
-            self._duplicate_of = [call.arguments for call in self._calls if call.name == name]
-        if not self._duplicate_of:
-            self._send_call_so_far()
-
-    def arguments(self, text: str) -> None:
-        if self._name is None:
-            return
-        self._arguments.append(text)
-        if not self._duplicate_of:
-            self._add(ToolCallArguments(len(self._calls), text))
-            return
-
-        offset = self._compared_length
-        self._duplicate_of = [earlier for earlier in self._duplicate_of if earlier.startswith(text, offset)]
-        self._compared_length += len(text)
-        if not self._duplicate_of:
-            self._send_call_so_far()
-
-    def end_call(self, *, complete: bool) -> None:
-        if self._name is None:
-            return
-        if self._duplicate_of:
-            if complete:
-                raise _SurplusCallError
-            self._send_call_so_far()  # It was truncated, and might still have differed.
-        self._calls.append(_FinishedCall(self._name, "".join(self._arguments)))
-        self._name = None
-        self.call_incomplete = not complete
-
-    def _send_call_so_far(self) -> None:
-        assert self._name is not None
-        index = len(self._calls)
-        digest = hashlib.blake2b(f"{self._id_seed}/{index}".encode(), digest_size=12).hexdigest()
-        self._join_pieces()
-        self._deltas.append(ToolCallStart(index, f"call_{digest}", self._name))
-        self._add(ToolCallArguments(index, "".join(self._arguments)))
-
-    def _add(self, delta: TextDelta | ReasoningDelta | ToolCallArguments) -> None:
-        """Append a delta, or merge it into the last one if they have the same type."""
-        if self._deltas and isinstance(self._deltas[-1], type(delta)):
-            self._pieces.append(delta.text)
-        elif delta.text:
-            self._join_pieces()
-            self._deltas.append(delta)
-
-    def _join_pieces(self) -> None:
-        if not self._pieces:
-            return
-        last = self._deltas[-1]
-        assert not isinstance(last, ToolCallStart)  # `_add` collects pieces only for a delta with text.
-        last.text += "".join(self._pieces)
-        self._pieces.clear()
+def _without_header_fields(header: str) -> str:
+    return _HEADER_FIELD.sub("", header).lstrip()

@@ -15,11 +15,18 @@ The output parser asks this at each marker such as `<tool_call>` or `</think>`, 
 
 The rules are CommonMark's (https://spec.commonmark.org/0.31.2/), which models bend in two ways. They open a fence at
 the end of a line of prose, and they nest fences of the same length, such as "```python" inside "```markdown". Fences
-are therefore tracked twice, with and without nesting.
+are therefore tracked under two interpretations, with and without nesting.
 
 A stray backtick must not turn all later markers into text, so a marker counts as quoted only if its quotation is closed
 later. `is_closed_ahead` reads ahead to find out, and `copy_reasoning` uses that to find the real end of the reasoning.
-Both are generators, which suspend whenever the `Scanner` needs more text. Of the scanner, they use:
+In these texts, the reasoning ends at the marker with the carets:
+
+    It ends with `</think>`.</think>Hi      The first marker is in a span that is closed.
+                            ^^^^^^^^
+    A stray ` here.</think>Use `ls`.        The span seems to be closed, but the reasoning would then have no end.
+                   ^^^^^^^^
+
+Both methods are generators, which suspend whenever the `Scanner` needs more text. Of the scanner, they use:
 
     lookahead()      Rewinds after the `with` block, and gives the position at which a bounded search must stop.
     may_look_ahead   False once the answer's lookaheads have read too much text in total.
@@ -37,10 +44,12 @@ from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, disca
 from segue_ingress.parsing.sentinels import ANY_MARKER, MARKERS
 
 _PIECES = re.compile(r"`+|\n|[^`\n]+")
-# Both have three groups: the indentation or list bullet, the delimiter, and the info string, such as "python".
+# These match lines such as "- ```python" and "Like this: ```python". Both have three groups: the indentation or list
+# bullet, which is always empty in the second, the delimiter, and the info string, such as "python".
 _FENCE_LINE = re.compile(r"([ \t>]*(?:[-*+] +|\d+[.)] +)?)(`{3,}(?=[^`]*$)|~{3,})(.*)", re.DOTALL)
 _FENCE_AFTER_PROSE = re.compile(r"(?<!`)()(`{3,})([^\s`]*)\s*$")
 _BLOCK_START = re.compile(r"\s*(?:[-*+]|#+|\d+[.)]) [^`]*")  # A list item or heading, before its first backtick.
+# `MARKERS` is the range of the characters that stand for markers in the text, if those are single tokens.
 _LINE = re.compile(rf"[{MARKERS}]?[^\n{MARKERS}]{{0,256}}\n?")  # Up to the end of a line, or the next marker.
 _BACKTICKS = re.compile("`{0,256}")
 _KEPT_LINE_CHARACTERS = 128  # Of a longer line, only this much is kept at each end.
@@ -98,16 +107,18 @@ class Quotation:
         opened: The text of the answer that the prompt has already written.
 
     Attributes:
-        ignored: Makes `is_closed_ahead` return False. It is set when the next marker is known to be a real one.
-        closed_at: The position at which `is_closed_ahead` has last found a quotation's end, or 0.
+        next_marker_is_real: Makes `is_closed_ahead` return False. The parser sets it if a grammar or a thinking budget
+            ends the reasoning at the next marker.
+        closed_at: The position at which `is_closed_ahead` has last found a quotation's end, or 0. A marker before that
+            position needs no further lookahead.
     """
 
     def __init__(self, opened: str = "") -> None:
         self._fences = _Fence(nests=False), _Fence(nests=True)
-        self._span = 0  # The number of backticks that began the open span, or 0.
-        self._run = 0  # The number of backticks at the end of the text. More may follow, so they have no effect yet.
+        self._span_backticks = 0  # The number of backticks that began the open span, or 0.
+        self._pending_backticks = 0  # Those at the end of the text. More may follow, so they have no effect yet.
         self._line = ""  # The current line, before those backticks.
-        self.ignored = False
+        self.next_marker_is_real = False
         self.closed_at = 0
         self.feed(opened)
 
@@ -115,10 +126,10 @@ class Quotation:
         """Take more text."""
         for piece in _PIECES.findall(text):
             if piece[0] == "`":
-                self._run += len(piece)
+                self._pending_backticks += len(piece)
                 continue
-            if self._run:
-                self._end_run()
+            if self._pending_backticks:
+                self._apply_backticks()
             if piece == "\n":
                 self._end_line()
             else:
@@ -131,12 +142,19 @@ class Quotation:
         """
         self._reach_marker()
         fence = next((fence for fence in self._fences if fence.depth), None)
-        return f"{fence.prefix}{fence.delimiter}\n" if fence else "`" * self._span
+        return f"{fence.prefix}{fence.delimiter}\n" if fence else "`" * self._span_backticks
 
     @property
     def in_fence(self) -> bool:
         """Whether a fence is open under at least one of the two interpretations."""
-        return self._fences[0].depth > 0 or self._fences[1].depth > 0
+        flat, nested = self._fences
+        return flat.depth > 0 or nested.depth > 0
+
+    @property
+    def _certainly_in_fence(self) -> bool:
+        """Whether a fence is open under both interpretations."""
+        flat, nested = self._fences
+        return flat.depth > 0 and nested.depth > 0
 
     def is_closed_ahead(self, scanner: Scanner) -> Reading[bool]:
         """Return whether the scanner stands in a quotation that is closed later. Nothing is consumed.
@@ -144,8 +162,8 @@ class Quotation:
         If a limit prevents finding out, the result is True, because it is safer to take a marker for text.
         """
         self._reach_marker()
-        is_fenced = all(fence.depth for fence in self._fences)  # Unlike `in_fence`, both interpretations must agree.
-        if self.ignored or not (is_fenced or self._span):
+        is_fenced = self._certainly_in_fence
+        if self.next_marker_is_real or not (is_fenced or self._span_backticks):
             return False
         if scanner.position < self.closed_at or not scanner.may_look_ahead:
             return True
@@ -169,11 +187,11 @@ class Quotation:
            stray backtick in the reasoning and one in the answer would turn the whole answer into reasoning.
         """
 
-        def follow(text: str) -> None:
+        def emit(text: str) -> None:
             self.feed(text)
             sink(text)
 
-        while (yield from scanner.copy_until(ends, follow, trim=trim)):
+        while (yield from scanner.copy_until(ends, emit, trim=trim)):
             space: list[str] = []  # The whitespace before the end marker, which `trim` has left unconsumed.
             yield from scanner.copy_until(ends, space.append)
             self.feed("".join(space))
@@ -181,7 +199,8 @@ class Quotation:
                 return
 
             with scanner.lookahead():  # These searches never overlap, so they need no limit.
-                # Skip this end. In Harmony, the start of the next header belongs to it.
+                # Skip this end. In gpt-oss, `<|end|><|start|>assistant<|channel|>` is one end, although it has several
+                # matches of `ends` with the word "assistant" between them.
                 while (yield from scanner.accept(*ends, ("assistant",))):
                     pass
                 has_later_end = yield from scanner.copy_until(ends, discard)
@@ -191,7 +210,7 @@ class Quotation:
 
             # This end is quoted. Pass its first character on, so that the search continues after it.
             sink("".join(space))
-            follow(scanner.advance(1))
+            emit(scanner.advance(1))
 
     def _find_fence_end(self, scanner: Scanner) -> Reading[bool]:
         """Return whether the fence is closed later under either interpretation, or the text is cut short before that.
@@ -199,11 +218,11 @@ class Quotation:
         The search has no length limit, because enough padding would otherwise turn a quoted marker into a real one.
         """
         ahead = copy.deepcopy(self)
-        while all(fence.depth for fence in ahead._fences):
+        while ahead._certainly_in_fence:
             line = yield from scanner.take(_LINE)
             if not line:  # The text has ended, and its last line may still close the fence.
                 ahead.feed("\n")
-                return scanner.cut_short or not all(fence.depth for fence in ahead._fences)
+                return scanner.cut_short or not ahead._certainly_in_fence
             ahead.feed(line)
             if ANY_MARKER.match(scanner.unread):
                 ahead._reach_marker()
@@ -215,34 +234,34 @@ class Quotation:
             backticks = yield from scanner.take(_BACKTICKS)
             if not backticks:  # The paragraph has ended.
                 return False
-            if len(backticks) == self._span:
+            if len(backticks) == self._span_backticks:
                 return True
         return scanner.position >= limit or scanner.cut_short
 
     def _reach_marker(self) -> None:
         """Update the state for a marker that comes next. It may follow a closing fence without a line break."""
-        self._end_run()
+        self._apply_backticks()
         if self.in_fence and self._line.endswith(("```", "~~~")):
             self._end_line()
 
-    def _end_run(self) -> None:
+    def _apply_backticks(self) -> None:
         """Apply the backticks at the end of the text, which open or close a span."""
-        run = self._run
-        self._run = 0
-        if not run:
+        count = self._pending_backticks
+        self._pending_backticks = 0
+        if not count:
             return
         if _BLOCK_START.fullmatch(self._line):  # A span cannot reach into another list item or heading.
-            self._span = 0
+            self._span_backticks = 0
 
-        if not self._span:
+        if not self._span_backticks:
             # A backslash escapes the first backtick.
-            self._span = run - 1 if self._line.endswith("\\") else run
-        elif run == self._span:
+            self._span_backticks = count - 1 if self._line.endswith("\\") else count
+        elif count == self._span_backticks:
             # Backticks at the start of a word are meant to open a span, so the earlier ones were a mistake.
             begins_word = self._line.endswith(" ") and self._line.strip()
             if not begins_word:
-                self._span = 0
-        self._add_to_line("`" * run)
+                self._span_backticks = 0
+        self._add_to_line("`" * count)
 
     def _add_to_line(self, piece: str) -> None:
         line = self._line + piece
@@ -258,6 +277,6 @@ class Quotation:
         was_fenced = self.in_fence
         if "```" in line or "~~~" in line:
             for fence in self._fences:
-                fence.read_line(line, ends_in_span=self._span > 0)
+                fence.read_line(line, ends_in_span=self._span_backticks > 0)
         if was_fenced or self.in_fence or not line.strip():  # No span crosses a fence or a blank line.
-            self._span = 0
+            self._span_backticks = 0

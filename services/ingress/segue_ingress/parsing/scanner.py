@@ -15,8 +15,9 @@ token. The result therefore does not depend on how the text is split.
     'a <b ' '</th'
     'a <b ' '</think> c'
 
-In the text, each control token is one sentinel character (`sentinels`). `MARKERS` are the sentinels that delimit calls
-and reasoning, and `SKIPPED` are those of all other special tokens.
+A control token is a special token of the tokenizer. In the text, each is one reserved character, its sentinel, so that
+ordinary tokens cannot forge it. `MARKERS` is the range of the sentinels that delimit calls and reasoning, and `SKIPPED`
+that of all others. The example has none, so its `</think>` is ordinary text.
 
 The text moves through three buffers, from right to left. `rewind` moves it back:
 
@@ -46,14 +47,15 @@ Sink = Callable[[str], None]
 Pattern = tuple[str, ...]
 """Words that follow each other with optional whitespace between them. The word `"` matches either quote, or nothing."""
 
-_MAX_LOOKAHEAD = 1 << 14  # The characters that one lookahead may hold back from the client.
+_MAX_LOOKAHEAD = 1 << 14  # The characters that one bounded lookahead may hold back from the client.
 _LOOKAHEAD_BUDGET = 1 << 18  # The characters that all lookaheads of an answer may read.
-_WINDOW = 512  # Consuming text copies the rest of `unread`, so a long text is queued in windows of this size.
-_MAX_GAP = 64
+# Consuming text copies the rest of `unread`. To keep that short, a long text is queued in segments of this size.
+_SEGMENT_CHARACTERS = 512
+_MAX_GAP = 64  # The most characters of whitespace that still count as a part of markup.
 GAP = re.compile(rf"[\s{SKIPPED}]{{0,{_MAX_GAP}}}")
 """Matches the whitespace and skipped special tokens that may stand between the words of a pattern."""
 _QUOTE = re.compile("[\"']?")
-_WORD = re.compile(rf'<?[^\s<>"{MARKERS}]+>?|\S')
+_WORD = re.compile(rf'<?[^\s<>"{MARKERS}]+>?|\S')  # A word of a `Pattern`: a tag, a name or one other character.
 # If the whole text ends in the middle of a pattern, this many characters suffice for a match. `</tool_c` then counts as
 # `</tool_call>`, so that truncated markup does not reach the client, whereas `</t` stays text.
 _MIN_PARTIAL_MATCH = 6
@@ -62,7 +64,12 @@ _MIN_PARTIAL_MATCH = 6
 class Scanner:
     """A position in a growing text.
 
-    `peek`, `look`, `match` and `at` only examine the text. `advance`, `take`, `accept` and `copy` consume it.
+    The main methods differ in what they look for, and in whether they consume it:
+
+        looks for              only examines   consumes
+        characters             peek            advance
+        a regular expression   look            take, or copy if the match has no maximum length
+        a `Pattern`            at, match       accept, or copy_until for the text before it
 
     Attributes:
         sentinels: The characters that stand for control tokens in the text.
@@ -81,11 +88,11 @@ class Scanner:
         self._queue: deque[str] = deque()  # The text after `unread`.
         self._closed = False
         self._consumed: list[str] = []  # The text since the last `mark`, which `rewind` can restore.
-        self._budget = _LOOKAHEAD_BUDGET
+        self._lookahead_budget = _LOOKAHEAD_BUDGET
 
     def feed(self, text: str) -> None:
         """Append to the text."""
-        self._queue += [text] if len(text) <= _WINDOW else _windows(text)
+        self._queue += [text] if len(text) <= _SEGMENT_CHARACTERS else _segments(text)
 
     def close(self, *, cut_short: bool) -> None:
         """End the text."""
@@ -126,8 +133,8 @@ class Scanner:
             restored.append(piece[kept:])
 
         text = "".join(reversed(restored))
-        self.unread = text[:_WINDOW]
-        self._queue.extendleft(reversed(_windows(text[_WINDOW:])))
+        self.unread = text[:_SEGMENT_CHARACTERS]
+        self._queue.extendleft(reversed(_segments(text[_SEGMENT_CHARACTERS:])))
 
     @property
     def follows_space(self) -> bool:
@@ -138,7 +145,7 @@ class Scanner:
     @property
     def may_look_ahead(self) -> bool:
         """Whether the answer's budget for lookaheads has not run out."""
-        return self._budget > 0
+        return self._lookahead_budget > 0
 
     @contextmanager
     def lookahead(self) -> Iterator[int]:
@@ -151,7 +158,8 @@ class Scanner:
         self.is_looking_ahead = True
         yield start + (_MAX_LOOKAHEAD if self.may_look_ahead else 0)
         self.is_looking_ahead = False
-        self._budget -= min(self.position - start, _MAX_LOOKAHEAD)
+        # A search that ignores the bound is charged no more than a bounded one.
+        self._lookahead_budget -= min(self.position - start, _MAX_LOOKAHEAD)
         self.rewind(start)
 
     def peek(self) -> Reading[str]:
@@ -160,19 +168,19 @@ class Scanner:
             pass
         return self.unread[:1]
 
-    def look(self, run: re.Pattern[str], start: int = 0) -> Reading[str]:
-        """Return the longest match of `run` at `start` of `unread`, without consuming it.
+    def look(self, regex: re.Pattern[str], start: int = 0) -> Reading[str]:
+        """Return the longest match of `regex` at `start` of `unread`, without consuming it.
 
-        This waits for more text as long as the match could grow, so `run` must have a maximum length.
+        This waits for more text as long as the match could grow, so `regex` must have a maximum length.
         """
-        while (match := run.match(self.unread, start)) and match.end() == len(self.unread):
+        while (match := regex.match(self.unread, start)) and match.end() == len(self.unread):
             if not (yield from self._extend()):
                 break
         return match[0] if match else ""
 
-    def take(self, run: re.Pattern[str]) -> Reading[str]:
+    def take(self, regex: re.Pattern[str]) -> Reading[str]:
         """Consume and return the match that `look` finds."""
-        return self.advance(len((yield from self.look(run))))
+        return self.advance(len((yield from self.look(regex))))
 
     def skip_whitespace(self) -> Reading[str]:
         """Consume whitespace, and return the character after it as `peek` does."""
@@ -181,6 +189,8 @@ class Scanner:
 
     def accept_cut(self) -> Reading[bool]:
         """Return whether the text was `cut_short` here, or after a few characters that may be truncated markup.
+
+        An example of such characters is `</fun`, which is too short for `match` to take it for `</function>`.
 
         Whitespace is always consumed. The few characters are consumed only if the result is True.
         """
@@ -247,7 +257,7 @@ class Scanner:
         Returns:
             True at a stop, and False at the limit or the end of the text.
         """
-        possible_stop = _beginnings(tuple(stops))
+        possible_stop = _first_word_regex(tuple(stops))
         held_space = ""
         while (limit is None or self.position < limit) and (yield from self.peek()):
             if possible_stop.match(self.unread) and (yield from self.at(*stops)):
@@ -261,10 +271,10 @@ class Scanner:
             text = held_space + self.advance(end if limit is None else min(end, limit - self.position))
 
             # With `trim`, hold back up to `_MAX_GAP` of trailing whitespace until it is known whether a stop follows.
-            certain = max(len(text.rstrip()), len(text) - _MAX_GAP) if trim else len(text)
-            if certain:
-                sink(text[:certain])
-            held_space = text[certain:]
+            sent_length = max(len(text.rstrip()), len(text) - _MAX_GAP) if trim else len(text)
+            if sent_length:
+                sink(text[:sent_length])
+            held_space = text[sent_length:]
 
         if held_space:
             sink(held_space)
@@ -297,8 +307,8 @@ def discard(_text: str) -> None:
     """A sink for text that is not needed."""
 
 
-def _windows(text: str) -> list[str]:
-    return [text[start : start + _WINDOW] for start in range(0, len(text), _WINDOW)]
+def _segments(text: str) -> list[str]:
+    return [text[start : start + _SEGMENT_CHARACTERS] for start in range(0, len(text), _SEGMENT_CHARACTERS)]
 
 
 def _identifies_markup(text: str) -> bool:
@@ -307,8 +317,13 @@ def _identifies_markup(text: str) -> bool:
 
 
 @cache
-def _beginnings(patterns: tuple[Pattern, ...]) -> re.Pattern[str]:
-    """Match the first word of any pattern, or as much of it as the text has."""
+def _first_word_regex(patterns: tuple[Pattern, ...]) -> re.Pattern[str]:
+    """Match the first word of any pattern, or its beginning at the end of the text.
+
+    >>> regex = _first_word_regex((("</think>",),))
+    >>> regex.search("a </th")[0], regex.search("a </that>")
+    ('</th', None)
+    """
     words = {words[0] for words in patterns if words}
     branches = [re.escape(word[0]) + "".join(rf"(?:{re.escape(c)}|\Z)" for c in word[1:]) for word in sorted(words)]
-    return re.compile("|".join(branches) or "(?!)")
+    return re.compile("|".join(branches) or "(?!)")  # Without patterns, nothing matches.

@@ -1,16 +1,18 @@
 """Find where an argument's value ends, in call formats that write each parameter between tags.
 
 Nothing in such a value is escaped, so it may contain the closing tag itself, and models also omit, repeat or misspell
-tags. `TaggedReader` calls `ValueEndFinder.copy` for each value. If the end is doubtful, which means
-ambiguous, the call is reported as incomplete so that no client runs it.
+tags. `TaggedReader` calls `ValueEndFinder.copy` for each value. If the end is ambiguous, the call is doubtful: it is
+reported as incomplete, so that no client runs it.
 
 A value ends at a closing tag that closes nothing within the value, if more markup of the call follows. These examples
-are the text after Qwen3-Coder's `<parameter=path>`, with `|` for a line break and END for the token `</tool_call>`:
+are the text after Qwen3-Coder's `<parameter=path>`, with `|` for a line break. END is `</tool_call>` as one control
+token, which ordinary text cannot forge, whereas the other tags are ordinary text:
 
     a.py|</parameter>|</function>|END                  "a.py"
     a.py|</parameter>|</function>|</function>|END      "a.py", because surplus closing tags are markup
     a.py|</function>|END                               "a.py", because the closing tag was evidently left out
     5|  </parameter>|</parameter>|</function>|END      "5|  </parameter>", because an indented tag is text
+    <parameter=x>1</parameter>|</parameter>|...        "<parameter=x>1</parameter>", because the first tag is matched
     a.py|</path>|</function>|END                       doubtful: `</path>` is text, or a misspelt closing tag
     a.py|</parameter>|more|</function>|END             doubtful: the value may have ended before "more"
 
@@ -19,7 +21,7 @@ SECURITY.md, "Tool calls", lists the outputs that no parser can tell apart.
 These are the names of the markup. A block holds one or more calls:
 
     <tool_call>   <function=f>   <parameter=   path>a.py   </parameter>   </function>   </tool_call>
-    block start   head           start                     closer         tail          block end
+    block start   call head      start                     closer         call tail     block end
 
 A `Nesting` counts the parameters (`depth`) and the blocks (`blocks`) that a value has itself opened and not closed, as
 an example of a call does. Its `step` updates these counts and copies one character. Its `find_unmatched_closer` looks
@@ -35,6 +37,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from enum import Enum, auto
 
 from segue_ingress.conversation.formats import CallFormat, TaggedArguments
 from segue_ingress.parsing.nesting import Nesting, Search
@@ -52,6 +55,15 @@ _CLOSING_TAG = re.compile(r"</[^<>]{0,64}>\Z")
 _INDENTATION = re.compile(r"\n[ \t]+\Z")
 
 
+class _Verdict(Enum):
+    """Whether a value ends at a piece of markup."""
+
+    NO_END = auto()  # No value could end at this markup, so it belongs to the value.
+    ENDS_LATER = auto()  # A value could end here, but this value's own closing tag is still to come.
+    ENDS_HERE = auto()
+    UNDECIDED = auto()  # Either of the last two is possible. The value continues, as a guess.
+
+
 @dataclass
 class Value:
     """A value while it is being read.
@@ -62,7 +74,8 @@ class Value:
         schema: The tool's schema.
         given_keys: The keys of the call so far.
         may_be_string: Whether the schema allows a string. Otherwise whitespace around the value means nothing.
-        has_indented_opener: Whether the model has indented the call's first parameter, and so may indent other markup.
+        has_indented_opener: Whether the model has indented the call's first `<parameter=`. Indentation is then no sign
+            that a tag belongs to the value.
         is_blank: Whether the text so far is only whitespace.
         may_have_ended: Whether the text has passed a closing tag that may have been the value's own.
         keeps_closing_tags: Whether tags that looked surplus have turned out to close elements of the value.
@@ -80,13 +93,13 @@ class Value:
     keeps_closing_tags: bool = False
     last_line: str = ""
     _pieces: list[str] = field(default_factory=list)
-    _last_character: str = "\n"  # Spaces and tabs do not count.
+    _last_non_blank: str = "\n"  # The last one that is neither a space nor a tab. It may be a line break.
 
     def add(self, text: str) -> None:
         """Append non-empty text, and pass it to the sink."""
         self._pieces.append(text)
         self.last_line = (self.last_line + text).rpartition("\n")[2][-_KEPT_LINE_CHARACTERS:]
-        self._last_character = text.rstrip(" \t")[-1:] or self._last_character
+        self._last_non_blank = text.rstrip(" \t")[-1:] or self._last_non_blank
         self.is_blank = self.is_blank and text.isspace()
         self.sink(text)
 
@@ -97,13 +110,13 @@ class Value:
     @property
     def ends_in_indentation(self) -> bool:
         """Whether the last line so far consists of spaces or tabs that belong to a string, and not to the markup."""
-        is_indentation = bool(self.last_line) and self._last_character == "\n"
+        is_indentation = bool(self.last_line) and self._last_non_blank == "\n"
         return is_indentation and self.may_be_string and not self.has_indented_opener
 
     @property
     def ends_line_or_tag(self) -> bool:
         """Whether only spaces or tabs have followed the start of a line or the end of a tag."""
-        return self._last_character in "\n>"
+        return self._last_non_blank in "\n>"
 
     @property
     def any_key_may_follow(self) -> bool:
@@ -127,7 +140,7 @@ class ValueEndFinder:
         start: The markup that begins a parameter, such as `<parameter=`.
         closer: The closing tag of a value, such as `</parameter>`.
         closer_is_token: Whether that tag contains a control token, so that ordinary text cannot forge it.
-        forgeable: Whether ordinary text can forge the tags, but not the marker that ends the block of calls.
+        forgeable: Whether the tags are ordinary text while the block end is a control token, as in Qwen3-Coder.
         padded: Whether a line break on each side of a value belongs to the markup.
         ends: The markup at which a value may end.
     """
@@ -138,12 +151,12 @@ class ValueEndFinder:
         pattern = scanner.pattern
         sentinels = scanner.sentinels
 
-        # The comments show Qwen3-Coder's markup.
+        # The comments show Qwen3-Coder's markup. `tags.head` and `tags.tail` are the texts before and after a value.
         before_key, after_key = tags.head.split("%s")  # `<parameter=` and `>\n`
         block_start = pattern(call_format.start_marker)  # `<tool_call>`
         block_end = pattern(call_format.end_marker)  # `</tool_call>`
-        tail = pattern(call_format.tail)  # `</function>`
-        next_head = pattern(call_format.head.partition("%s")[0])  # `<function=`
+        call_tail = pattern(call_format.tail)  # `</function>`
+        call_head = pattern(call_format.head.partition("%s")[0])  # `<function=`
 
         self.start = pattern(before_key)
         self.closer = pattern(tags.closer)
@@ -152,52 +165,58 @@ class ValueEndFinder:
         self.padded = after_key.endswith("\n")
         self._scanner = scanner
         self._tags = tags
-        self._block = (block_start, block_end)
-        # The start marker in ordinary tokens, which shows that a value contains an example of a call.
-        self._quoted_start: Pattern = (call_format.start_marker,) if self.forgeable else ()
-        self._opener = pattern(sentinels.encode(tags.opener).rstrip(">"))  # `<parameter`, with any attributes to come
+        self._block_markers = (block_start, block_end)
+        # `<tool_call>` spelled in ordinary tokens, which shows that a value contains an example of a call.
+        self._spelled_block_start: Pattern = (call_format.start_marker,) if self.forgeable else ()
+        # `<parameter`, which also begins an XML element such as `<parameter name="x">`.
+        self._element_opener = pattern(sentinels.encode(tags.opener).rstrip(">"))
         # A grammar ends a value at its closing tag. If that is ordinary text, another tag must follow.
         self._grammar_end = (sentinels.encode(tags.tail) + ("" if self.closer_is_token else "<"),)
 
+        # Each list below holds the alternative forms of one piece of markup.
+
         # A stray is markup that makes the end doubtful if it stands in a value that has opened no parameter.
         if self.closer_is_token:
-            # This is GLM's `</arg_key>`, or the `</｜DSML｜` with which each of DeepSeek's closing tags begins.
-            key_closer = pattern(after_key)[:1] if sentinels.has_token(after_key) else self.closer[:2]
-            self._strays = [self.closer, self._opener, key_closer]
+            key_closer = self.closer[:2]  # The `</｜DSML｜` with which each of DeepSeek's closing tags begins.
+            if sentinels.has_token(after_key):
+                key_closer = pattern(after_key)[:1]  # GLM's `</arg_key>`.
+            self._strays = [self.closer, self._element_opener, key_closer]
         else:
             # In ordinary text it takes two closing tags in a row, because a single one may be a fragment of XML.
-            self._strays = [self.closer * 2]
+            self._strays = [self.closer + self.closer]
 
-        # The usual ends of a value. If ordinary text can forge the call's tail, a marker or a head must follow it.
-        #
-        #   _call_ends       `</function></tool_call>`, and the other ways in which a call can end
-        #   _final_closers   `</parameter>`, followed by `<parameter=` or by the end of the call
-        #   _closed_ends     the same, with or without the line break that pads the value
-        #   _closers         `</parameter>` alone, with or without that line break
-        self._call_ends = [end for end in (tail + block_end, tail + block_start, tail + next_head, block_end) if end]
-        after_closer = self._call_ends if self.forgeable else [tail, block_end]
-        self._final_closers = [self.closer + markup for markup in (self.start, *after_closer) if markup]
-        self._closers = [self.closer]
-        self._closed_ends = list(self._final_closers)
+        # `</function></tool_call>`, and the other ways in which a call can end.
+        call_ends = (call_tail + block_end, call_tail + block_start, call_tail + call_head, block_end)
+        self._call_end = [end for end in call_ends if end]
+
+        # `</parameter>` and then `<parameter=` or the end of the call, which is the usual end of a value. If the tags
+        # are `forgeable`, `</function>` alone is not enough to show the end of the call.
+        after_closer = self._call_end if self.forgeable else [call_tail, block_end]
+        self._closer_then_markup = [self.closer + markup for markup in (self.start, *after_closer) if markup]
+
+        # That usual end, and `</parameter>` alone, each with or without the line break that pads the value.
+        self._padded_closer_then_markup = list(self._closer_then_markup)
+        self._padded_closer = [self.closer]
         if self.padded:
-            self._closers.append(_on_new_line(self.closer))
-            self._closed_ends += map(_on_new_line, self._final_closers)
+            self._padded_closer_then_markup += map(_on_new_line, self._closer_then_markup)
+            self._padded_closer.append(_on_new_line(self.closer))
 
-        # The ends of a value whose closing tag the model has left out: the call's tail and another call, or the next
-        # parameter. If the format writes a line break after the closing tag, that line break is still markup.
-        self._unclosed_ends = [tail + block_end + block_start, tail + pattern(call_format.separator or "") + next_head]
+        # If the model leaves the closing tag out, the value ends where the next call or parameter begins. If the format
+        # writes a line break after the closing tag, that line break is still markup.
+        separator = pattern(call_format.separator or "")
+        self._next_call = [call_tail + block_end + block_start, call_tail + separator + call_head]
         self._next_parameter = self.start
         if tags.tail.endswith("\n"):
-            self._unclosed_ends += [_on_new_line(end) for end in self._unclosed_ends]
+            self._next_call += [_on_new_line(end) for end in self._next_call]
             self._next_parameter = _on_new_line(self.start)
-        self.ends = [*self._closers, *self._unclosed_ends]
+        self.ends = [*self._padded_closer, *self._next_call]
 
     def nesting(self) -> Nesting:
         """Return a new count of this format's tags."""
         # In GLM's format, a parameter begins with the key's tag, and not with the value's.
-        begins_with_opener = self._opener[0] in self.start[0]  # As `<parameter` is a part of `<parameter=`.
-        opener = self._opener if begins_with_opener else self.start
-        return Nesting(self._scanner, opener, self.closer, self._final_closers, self._block)
+        begins_with_opener = self._element_opener[0] in self.start[0]  # As `<parameter` is a part of `<parameter=`.
+        opener = self._element_opener if begins_with_opener else self.start
+        return Nesting(self._scanner, opener, self.closer, self._closer_then_markup, self._block_markers)
 
     def copy(self, value: Value) -> Reading[bool]:
         """Copy up to the value's end, and return whether that end is certain.
@@ -206,7 +225,7 @@ class ValueEndFinder:
         """
         scanner = self._scanner
         nesting = self.nesting()
-        stops = [*self.ends, self._next_parameter, self._quoted_start, *nesting.tags, *self._strays]
+        stops = [*self.ends, self._next_parameter, self._spelled_block_start, *nesting.tags, *self._strays]
         guessed = False  # Whether the value was continued at a place where it may have ended.
         has_stray = False
         while (yield from scanner.copy_until(stops, value.add)):
@@ -216,30 +235,34 @@ class ValueEndFinder:
             if is_markup and (yield from self.accept_closing_tags(value)):
                 return not has_stray
 
-            # At any other possible end, the value ends unless its own closing tag is still to come.
-            later_closer = yield from self._search_at_end(nesting, value)
-            is_possible_end = later_closer is not None
-            if later_closer is Search.NOT_FOUND:
+            verdict = yield from self._judge(nesting, value)
+            if verdict is _Verdict.ENDS_HERE:
                 break
-            if later_closer is Search.UNDECIDED:
+            if verdict is _Verdict.UNDECIDED:
                 guessed = True
 
             # The markup belongs to the value. Record any doubt that it raises, and move past its first character.
-            if not is_possible_end and is_markup and (yield from scanner.at(*self._strays)):
+            if verdict is _Verdict.NO_END and is_markup and (yield from scanner.at(*self._strays)):
                 has_stray |= not (yield from nesting.at_opener())
             if not nesting.blocks and (yield from scanner.at(self.closer)):
                 value.may_have_ended = True
-            elif (yield from scanner.at(self._quoted_start)):
+            elif (yield from scanner.at(self._spelled_block_start)):
                 value.may_have_ended = False  # A real call would begin with the marker's token.
             yield from nesting.step(value.add)
 
-        # The value has ended in an unusual way, or with the text. A tag or block that is still open within it may be
-        # that of a later parameter or call, which the value has swallowed.
+        if has_stray:
+            return False
+        return (yield from self._is_unusual_end_certain(nesting, value, guessed=guessed))
+
+    def _is_unusual_end_certain(self, nesting: Nesting, value: Value, *, guessed: bool) -> Reading[bool]:
+        """Return whether a value certainly ends here, although `accept_closing_tags` has not accepted this end."""
+        # A tag or block that is still open within the value may be that of a later parameter or call, which the value
+        # has swallowed.
         swallowed_parameter = nesting.depth and (guessed or self.closer_is_token)
         swallowed_call = nesting.blocks and (nesting.depth or value.may_have_ended)
-        if has_stray or swallowed_parameter or swallowed_call:
+        if swallowed_parameter or swallowed_call:
             return False
-        if not (yield from scanner.at(*self._closers)):
+        if not (yield from self._scanner.at(*self._padded_closer)):
             return not self._may_contain_its_closer(value)
         if self._lacks_padding():
             # This tag may belong to the value, whose own closing tag the model has then left out.
@@ -249,10 +272,12 @@ class ValueEndFinder:
     def copy_under_grammar(self, value: Value) -> Reading[bool]:
         """Copy up to where a grammar has ended the value. That end is certain, so the result is always True.
 
-        This must follow the same rule as the grammar, in `argument_grammar._string_regex`.
+        The value ends at the first closing tag, which "<" must follow if that tag is ordinary text. The exception is a
+        tag that closes an element which the value has opened at the start of a line or after another tag. The grammar
+        has the same rule, in `argument_grammar._string_regex`, and the two must change together.
         """
         scanner = self._scanner
-        nesting = Nesting(scanner, self._opener, self.closer, final_closers=())
+        nesting = Nesting(scanner, self._element_opener, self.closer, final_closers=())
         is_open = False  # Whether the value has opened an element with the same tag as its own.
         while (yield from scanner.copy_until([self._grammar_end, *nesting.tags], value.add)):
             if not is_open and (yield from scanner.at(self._grammar_end)):
@@ -260,13 +285,14 @@ class ValueEndFinder:
             if (yield from scanner.at(self.closer)):
                 is_open = False
             elif value.ends_line_or_tag and not self.closer_is_token:
+                # A tag that prose only mentions, such as one in backticks, opens no element.
                 is_open |= yield from nesting.at_opener(or_mention=False)
             value.add(scanner.advance(1))
         return True
 
     def at_closed_end(self) -> Reading[bool]:
         """Return whether a closing tag comes next, and directly after it a parameter or the end of the call."""
-        return (yield from self._scanner.at(*self._closed_ends))
+        return (yield from self._scanner.at(*self._padded_closer_then_markup))
 
     def accept_closing_tags(self, value: Value) -> Reading[bool]:
         """Consume a value's closing tag and any surplus ones, and return whether it did.
@@ -303,28 +329,21 @@ class ValueEndFinder:
 
     def _call_continues(self, value: Value, position: int) -> Reading[bool]:
         """Return whether the call's end or a missing parameter begins at a position of the unread text."""
-        for end in self._call_ends:
+        for end in self._call_end:
             if (yield from self._scanner.match(end, position)) is not None:
                 return True
         return value.is_missing((yield from self._key_after(self.start, position)))
 
-    def _search_at_end(self, nesting: Nesting, value: Value) -> Reading[Search | None]:
-        """Decide whether the value ends at the markup that comes next, by searching for a later closing tag of its own.
-
-        Returns:
-            - None if no value could end at this markup, so the value continues.
-            - `FOUND` if its closing tag is still to come, so the value continues.
-            - `NOT_FOUND` if the value ends here.
-            - `UNDECIDED` if both are possible. The value then continues as a guess.
-        """
+    def _judge(self, nesting: Nesting, value: Value) -> Reading[_Verdict]:
+        """Decide whether the value ends at the markup that comes next. Nothing is consumed."""
         if (yield from self.at_closed_end()):
-            return (yield from self._search_at_closer(nesting, value))
-        if (yield from self._scanner.at(*self._unclosed_ends)):
-            return (yield from nesting.find_unmatched_closer())
-        return (yield from self._search_at_opener(nesting, value))
+            return (yield from self._judge_closer(nesting, value))
+        if (yield from self._scanner.at(*self._next_call)):
+            return (yield from _judge_by_lookahead(nesting))
+        return (yield from self._judge_opener(nesting, value))
 
-    def _search_at_closer(self, nesting: Nesting, value: Value) -> Reading[Search | None]:
-        """Do `_search_at_end` at a closing tag that a parameter or the end of the call follows."""
+    def _judge_closer(self, nesting: Nesting, value: Value) -> Reading[_Verdict]:
+        """Return the verdict at a closing tag that a parameter or the end of the call follows."""
         closer_end = yield from self._closer_end()
         assert closer_end is not None
         gap = yield from self._scanner.look(GAP, closer_end)
@@ -335,32 +354,34 @@ class ValueEndFinder:
         if nesting.depth:
             # An unexpected parameter is probably the next element of an XML file. It gets no lookahead, because one at
             # each element would keep the file from streaming.
-            return Search.UNDECIDED if is_unexpected else (yield from nesting.find_unmatched_closer())
+            if is_unexpected:
+                return _Verdict.UNDECIDED
+            return (yield from _judge_by_lookahead(nesting))
         if is_unexpected and value.may_be_string and not self.closer_is_token:
             # The value may be a fragment of XML that reaches from one element into the next.
             if self._at_indented_tag(value):
-                return None
+                return _Verdict.NO_END
             begins_with_closer = value.is_blank and not self._at_line_break()
             opener_is_text = _INDENTATION.search(gap) and not value.has_indented_opener
             if begins_with_closer or opener_is_text:
-                return Search.UNDECIDED
-        return Search.NOT_FOUND
+                return _Verdict.UNDECIDED
+        return _Verdict.ENDS_HERE
 
-    def _search_at_opener(self, nesting: Nesting, value: Value) -> Reading[Search | None]:
-        """Do `_search_at_end` where another parameter may begin, although the value has had no closing tag."""
+    def _judge_opener(self, nesting: Nesting, value: Value) -> Reading[_Verdict]:
+        """Return the verdict where another parameter may begin, although the value has had no closing tag."""
         key = yield from self._key_after(self._next_parameter)
         begins_line = key is not None
         if not begins_line:
             key = yield from self._key_after(self.start)
 
         if key == value.key and value.is_blank and not self._at_indented_tag(value):
-            return Search.UNDECIDED  # The model may have doubled the value's opening tag.
+            return _Verdict.UNDECIDED  # The model may have doubled the value's opening tag.
         if value.is_missing(key) and (begins_line or (yield from nesting.at_opener(or_mention=False))):
-            return (yield from nesting.find_unmatched_closer())
+            return (yield from _judge_by_lookahead(nesting))
         may_follow_closer = value.may_have_ended or "</" in value.last_line
         if begins_line and (may_follow_closer or value.any_key_may_follow):
-            return Search.UNDECIDED  # This may be a parameter that the tool does not declare.
-        return None
+            return _Verdict.UNDECIDED  # This may be a parameter that the tool does not declare.
+        return _Verdict.NO_END
 
     def _may_contain_its_closer(self, value: Value) -> bool:
         """Return whether a value that has ended without a closing tag may have passed that tag, or a misspelt one."""
@@ -389,7 +410,7 @@ class ValueEndFinder:
 
     def _closer_end(self) -> Reading[int | None]:
         """Return the end of the closing tag in the unread text, if that tag comes next."""
-        for closer in self._closers:
+        for closer in self._padded_closer:
             end = yield from self._scanner.match(closer)
             if end is not None:
                 return end
@@ -399,6 +420,16 @@ class ValueEndFinder:
         """Return the parameter's name that follows `words` at `start` of the unread text, or None without them."""
         end = yield from self._scanner.match(words, start)
         return None if end is None else (yield from self._scanner.look(TAG_KEY, end))
+
+
+def _judge_by_lookahead(nesting: Nesting) -> Reading[_Verdict]:
+    """Let a value end here unless a closing tag follows that closes nothing, and so must be the value's own."""
+    search = yield from nesting.find_unmatched_closer()
+    if search is Search.FOUND:
+        return _Verdict.ENDS_LATER
+    if search is Search.NOT_FOUND:
+        return _Verdict.ENDS_HERE
+    return _Verdict.UNDECIDED
 
 
 def _count_open(text: str, closing_tag: str) -> int:

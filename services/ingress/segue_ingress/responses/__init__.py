@@ -4,6 +4,7 @@ This API describes a conversation as a list of items: messages, reasoning, tool 
 
 - `routes`: the handlers. Start here.
 - `request_fields`, `items` and `tools`: the request's parts and their translation.
+- `chat_messages`: converts items to the messages of a chat template.
 - `history`: assembles the conversation from the request and from stored responses.
 - `truncation`: drops its oldest turns if it does not fit the context.
 - `images`: puts references to the stored images into its items.

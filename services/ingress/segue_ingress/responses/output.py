@@ -8,6 +8,11 @@ The output is a list of items: reasoning, messages and tool calls. `routes` and 
     response.completed, response.incomplete, or error and response.failed
     [DONE]
 
+This is a content event of a message:
+
+    {"type": "response.output_text.delta", "sequence_number": 4, "item_id": "msg_...", "output_index": 0,
+     "delta": "Hi", "logprobs": [], "content_index": 0}
+
 Only one item is open at a time. A response that is not streamed is built in the same way, and its events are dropped.
 
 A tool call is one of two kinds of item. A `function_call` has JSON arguments. A `custom_tool_call` has free text as its
@@ -16,13 +21,15 @@ A tool call is one of two kinds of item. A `function_call` has JSON arguments. A
 Many clients show only a summary of reasoning. If the request asks for a summary, the item gets the whole reasoning as
 its summary. Only the summary's events are sent then, because a client that reads both kinds would show the text twice.
 
+A response's `segue` key is this server's extension, which says how the response was served.
+
 Several rules exist for Codex, OpenAI's coding agent, which is a client of this API.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 
@@ -49,7 +56,7 @@ _SUMMARY_EVENTS = {
     "reasoning_text.done": "reasoning_summary_text.done",
     "content_part.done": "reasoning_summary_part.done",
 }
-_ERROR_CODES = {400: "invalid_prompt", 429: "rate_limit_exceeded"}
+_ERROR_CODES = {400: "invalid_prompt", 429: "rate_limit_exceeded"}  # A failed response's code, by HTTP status.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,7 +91,7 @@ def as_queued(response: Json) -> Json:
 
 def as_failed(response: Json, error: ApiError) -> Json:
     details = {"code": _ERROR_CODES.get(error.status, "server_error"), "message": error.message}
-    # Only a background response is stored whatever becomes of it.
+    # A failed response is stored only if it is a background response.
     return response | {"status": "failed", "error": details, "store": bool(response["background"])}
 
 
@@ -145,7 +152,7 @@ class ResponseBuilder:
         self._output: list[Json] = []  # The closed items.
         self._item: _OpenItem | None = None
         self._logprobs = logprobs
-        self._reported_logprobs = 0  # How many of them belong to earlier deltas.
+        self._consumed_logprobs = 0  # How many of them were sent with earlier deltas, or skipped.
 
     def queued_events(self) -> list[Json]:
         """Return the events with which a background response begins."""
@@ -157,17 +164,17 @@ class ResponseBuilder:
 
     def finish(self, finished: Finished, now_s: int, *, cancelled: bool = False) -> Iterator[Json]:
         """Close the last item, yield its events, and complete `response` as of the Unix time `now_s`."""
-        has_output = self._style.has_output and not cancelled
-        cut_short = has_output and finished.finish_reason == "length"
+        expects_answer = self._style.has_output and not cancelled
+        cut_short = expects_answer and finished.finish_reason == "length"
         status = "incomplete" if cut_short or cancelled else "completed"
-        if has_output and self._item is None:  # An empty answer is still a turn of the conversation.
-            yield from self._ensure_open("message", role="assistant")
-        yield from self._close(status)
+        if expects_answer and self._item is None:  # An empty answer is still a turn of the conversation.
+            yield from self._ensure_text_item("message", role="assistant")
+        yield from self._close_item(status)
 
         # The last call is doubtful if the parser could not tell where its arguments end. No client must run it, so the
         # parser has left its JSON unfinished, and the finish reason is "length".
-        if finished.doubtful and "input" in self._output[-1]:
-            # It is a custom tool's call. Unfinished free text would look valid, so the text is removed.
+        if finished.doubtful and self._output[-1]["type"] == "custom_tool_call":
+            # Unfinished free text would look valid, so the text is removed.
             self._output[-1]["input"] = ""
         elif finished.doubtful and cut_short:
             # It is a function call. Codex would end its run at an incomplete response. In a completed response, it
@@ -211,13 +218,13 @@ class ResponseBuilder:
             case KeepAlive():
                 yield self._keep_alive()
             case TextDelta():
-                yield from self._ensure_open("message", role="assistant")
+                yield from self._ensure_text_item("message", role="assistant")
                 yield from self._append(event.text)
             case ReasoningDelta() if not self._style.has_reasoning:
                 # The reasoning is hidden, so its log probabilities are skipped as well.
-                self._reported_logprobs = len(self._logprobs)
+                self._consumed_logprobs = len(self._logprobs)
             case ReasoningDelta():
-                yield from self._ensure_open("reasoning", summary=[])
+                yield from self._ensure_text_item("reasoning", summary=[])
                 yield from self._append(event.text)
             case ToolCallStart():
                 yield from self._open_call(event)
@@ -234,10 +241,10 @@ class ResponseBuilder:
         # A client may replace its copy of the response with that of `response.in_progress`, and lose the open item.
         return self._delta("")
 
-    def _ensure_open(self, item_type: str, **fields: object) -> Iterator[Json]:
+    def _ensure_text_item(self, item_type: str, **fields: object) -> Iterator[Json]:
         """Open a message or a reasoning item with its content part, unless the open item is of that type."""
         if self._item is None or self._item.type != item_type:
-            yield from self._open(item_type, content=[], **fields)
+            yield from self._open_item(item_type, content=[], **fields)
             assert self._item is not None
             yield self._item_event("content_part.added", part=self._item.part())
 
@@ -248,11 +255,11 @@ class ResponseBuilder:
         if target.namespace:
             fields["namespace"] = target.namespace
         if target.custom:
-            return self._open("custom_tool_call", input="", **fields)
-        return self._open("function_call", arguments="", **fields)
+            return self._open_item("custom_tool_call", input="", **fields)
+        return self._open_item("function_call", arguments="", **fields)
 
-    def _open(self, item_type: str, **fields: object) -> Iterator[Json]:
-        yield from self._close("completed")
+    def _open_item(self, item_type: str, **fields: object) -> Iterator[Json]:
+        yield from self._close_item("completed")
         item_id = output_item_id(item_type, self.response["id"], len(self._output))
         self._item = _OpenItem({"id": item_id, "type": item_type, "status": "in_progress", **fields})
         yield self._event("output_item.added", output_index=len(self._output), item=self._item.announced)
@@ -262,68 +269,74 @@ class ResponseBuilder:
         item = self._item
         assert item is not None
         item.pieces.append(text)
-        tokens = self._logprobs[self._reported_logprobs :]
-        self._reported_logprobs = len(self._logprobs)
-        if item.type != "custom_tool_call":
-            yield self._delta(text, tokens)
-            return
-        unwrapped = item.custom_input.feed(text)
-        if unwrapped:
-            yield self._delta(unwrapped)
+        tokens = self._logprobs[self._consumed_logprobs :]
+        self._consumed_logprobs = len(self._logprobs)
+        if item.type == "message":
+            logprobs = [_logprob(token) | {"top_logprobs": [_logprob(top) for top in token.top]} for token in tokens]
+            item.logprobs += logprobs
+            yield self._delta(text, logprobs)
+        elif item.type == "custom_tool_call":
+            unwrapped = item.custom_input.feed(text)
+            if unwrapped:
+                yield self._delta(unwrapped)
+        else:
+            yield self._delta(text)
 
-    def _delta(self, text: str, tokens: Sequence[Logprob] = ()) -> Json:
-        """Return the open item's delta event. A message also keeps the log probabilities for its final form."""
+    def _delta(self, text: str, logprobs: Sequence[Json] = ()) -> Json:
+        """Return the open item's delta event. Only that of a message has log probabilities."""
         item = self._item
         assert item is not None
         if item.type != "message":
             return self._item_event(_DELTA_EVENTS[item.type], delta=text)
-        logprobs = [_logprob(token) | {"top_logprobs": [_logprob(top) for top in token.top]} for token in tokens]
-        item.logprobs += logprobs
-        return self._item_event("output_text.delta", delta=text, logprobs=logprobs)
+        return self._item_event("output_text.delta", delta=text, logprobs=list(logprobs))
 
-    def _close(self, status: str) -> Iterator[Json]:
+    def _close_item(self, status: str) -> Iterator[Json]:
         """Yield the events that end the open item, if there is one, and add the item to the output.
 
-        `done` is the item's final form. The helper for the item's type fills in its content while it yields the events.
+        The helper for the item's type yields the events, and returns the item's final form.
         """
         item = self._item
         if item is None:
             return
 
-        done = item.announced | {"status": status}
         if item.type == "function_call":
-            yield from self._close_function_call(item, done)
+            done = yield from self._close_function_call(item, status)
         elif item.type == "custom_tool_call":
-            yield from self._close_custom_call(item, done)
+            done = yield from self._close_custom_call(item, status)
         else:
-            yield from self._close_text(item, done)
+            done = yield from self._close_text(item, status)
         self._output.append(done)
         self._item = None
 
-    def _close_function_call(self, item: _OpenItem, done: Json) -> Iterator[Json]:
+    def _close_function_call(self, item: _OpenItem, status: str) -> Generator[Json, None, Json]:
+        done = item.announced | {"status": status}
         arguments = "".join(item.pieces)
         done["arguments"] = arguments
         # Codex runs every call that is reported as done, whatever its status. Truncated JSON fails there, but a call
         # without arguments would run, so it appears only in the final response.
-        if done["status"] == "incomplete" and not arguments.strip():
-            return
+        if status == "incomplete" and not arguments.strip():
+            return done
         yield self._item_event("function_call_arguments.done", name=done["name"], arguments=arguments)
         yield self._done_event(done)
+        return done
 
-    def _close_custom_call(self, item: _OpenItem, done: Json) -> Iterator[Json]:
+    def _close_custom_call(self, item: _OpenItem, status: str) -> Generator[Json, None, Json]:
+        done = item.announced | {"status": status}
         arguments = "".join(item.pieces)
         streamed = item.custom_input.text
-        if done["status"] == "incomplete" and not is_json(arguments):
+        if status == "incomplete" and not is_json(arguments):
             done["input"] = streamed
-            return  # Codex would run the truncated text, so this call too appears only in the final response.
+            return done  # Codex would run the truncated text, so this call too appears only in the final response.
 
         done["input"] = custom_input(arguments)
         if done["input"] != streamed and done["input"].startswith(streamed):
             yield self._delta(done["input"].removeprefix(streamed))  # Arguments of an unusual shape were not streamed.
         yield self._item_event("custom_tool_call_input.done", input=done["input"])
         yield self._done_event(done)
+        return done
 
-    def _close_text(self, item: _OpenItem, done: Json) -> Iterator[Json]:
+    def _close_text(self, item: _OpenItem, status: str) -> Generator[Json, None, Json]:
+        done = item.announced | {"status": status}
         part = item.part()
         done["content"] = [part]
         if self._summarizes(item):
@@ -335,6 +348,7 @@ class ResponseBuilder:
         yield self._item_event(f"{part['type']}.done", text=part["text"], **logprobs)
         yield self._item_event("content_part.done", part=part)
         yield self._done_event(done)
+        return done
 
     def _done_event(self, done: Json) -> Json:
         return self._event("output_item.done", output_index=len(self._output), item=done)

@@ -30,6 +30,7 @@ from segue_ingress.http.omissions import check_forced_call, check_new_message, k
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
 from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
+from segue_ingress.responses.chat_messages import to_messages
 from segue_ingress.responses.history import History
 from segue_ingress.responses.items import (
     MAX_IDENTIFIER_CHARACTERS,
@@ -38,7 +39,6 @@ from segue_ingress.responses.items import (
     InputItem,
     MessageItem,
     role_and_content,
-    to_messages,
 )
 from segue_ingress.responses.output import OutputStyle
 from segue_ingress.responses.tools import (

@@ -21,7 +21,8 @@ from segue_ingress.inference.generation import Generation, prepare
 from segue_ingress.inference.prompts import Prompt, tokenize_input
 from segue_ingress.limits import offload
 from segue_ingress.responses.background import handlers as background
-from segue_ingress.responses.background.handlers import Reader, ResponsesContext
+from segue_ingress.responses.background.handlers import ResponsesContext
+from segue_ingress.responses.background.reader import Reader
 from segue_ingress.responses.history import History, load_history
 from segue_ingress.responses.images import ItemImages
 from segue_ingress.responses.output import DONE, ResponseBuilder, new_response

@@ -35,8 +35,9 @@ from segue_ingress.inference.events import Json
 from segue_ingress.inference.prompts import Prompt
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.limits import offload
+from segue_ingress.responses.chat_messages import role_of, text_of
 from segue_ingress.responses.history import History
-from segue_ingress.responses.items import image_entries, image_of, role_of, text_of
+from segue_ingress.responses.items import image_entries, image_of
 from segue_ingress.responses.request_fields import ResponsesBody
 from segue_ingress.responses.tools import ToolSet
 

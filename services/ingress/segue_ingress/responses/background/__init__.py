@@ -3,11 +3,14 @@
 The ingress that generates a response is its holder, and stores the tokens through the catalog. Clients read only stored
 tokens, on any ingress. If the holder's lease ends, another ingress continues from those tokens.
 
-    holder:  routers -> run -> holder -> catalog          any ingress:  catalog -> feeds -> handlers -> client
+    holder:  routers -> run -> holder -> catalog          any ingress:  catalog -> feeds -> reader -> client
 
-- `handlers`: accept, poll, stream and cancel a response. Start here.
+- `handlers`: accept, poll and cancel a response. Start here.
+- `reader`: streams a response to a client.
 - `transcript`: builds a response's events from its stored request and tokens.
 - `holder`: this ingress's lease, and the loop that stores the tokens of all its responses.
-- `run`: generates one response, from wherever its stored tokens end.
+- `run`: loads one response, has it completed, and stores the result.
+- `producer`: generates a run's tokens, from wherever the stored ones end.
 - `feeds`: polls for the stored tokens of the responses that clients are reading here.
+- `timing`: the clock for deadlines, and the backoff for retries.
 """

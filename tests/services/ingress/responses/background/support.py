@@ -21,7 +21,7 @@ from segue.models.bundle import read_bundle
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.server import create_servicer, unix_ms
 from segue_catalog.settings import CatalogSettings
-from segue_ingress.responses.background import feeds, holder, run
+from segue_ingress.responses.background import feeds, holder, timing
 from tests.services.catalog.support.memory_stores import EtcdState, MemoryEtcd, MemoryStore
 from tests.services.ingress.responses.support import Api, check_response, parse_stream, spelt_out
 from tests.services.ingress.support.fakes import FakeCatalog, RouterCall, generates, stalls_after
@@ -231,7 +231,7 @@ async def running_cluster(
     With `quick_takeovers`, even an idle ingress calls the catalog 70 times a second.
     """
     async with AsyncExitStack() as stack:
-        stack.enter_context(patch.object(run, "_RETRY", Backoff(initial_s=0.01, max_s=0.02)))
+        stack.enter_context(patch.object(timing, "_RETRY", Backoff(initial_s=0.01, max_s=0.02)))
         if quick_takeovers:
             stack.enter_context(
                 patch.multiple(holder, _RENEWALS_PER_LEASE=20 * LEASE_S, _LEASE_RETRY_S=0.01, _IDLE_SYNC_S=0.02)

@@ -260,7 +260,7 @@ async def test_a_response_whose_client_got_503_is_deleted(
         await catalog.wait_for_calls("SyncBackground")
         assert not api.harness.metric("background_claims_total")
         await catalog.wait_for_calls("DeleteResponse", count=2)
-    await until(lambda: not api.harness.ingress.api.holder._accepting, "the deletion")
+    await until(lambda: not api.harness.ingress.api.holder._not_to_start, "the deletion")
     await catalog.wait_for_calls("SyncBackground")
     assert not catalog.bucket.objects and not api.harness.router.calls
 

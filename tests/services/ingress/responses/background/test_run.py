@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from segue.tunnel import CloseReason
-from segue_ingress.responses.background import run
+from segue_ingress.responses.background import producer, timing
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, text_of
 from tests.services.ingress.support.fakes import VARIANT, WEIGHTS_HASH, RouterCall
 from tests.support.polling import until
@@ -46,7 +46,7 @@ async def test_a_permanent_error_is_stored_as_a_failure(api: BackgroundApi, code
 async def test_a_response_that_loses_every_router_without_advancing_fails(
     api: BackgroundApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run, "_MAX_ROUTER_LOSSES", 3)
+    monkeypatch.setattr(producer, "_MAX_ROUTER_LOSSES", 3)
 
     async def crashes(call: RouterCall) -> None:
         if len(api.harness.router.calls) > 20:
@@ -62,7 +62,7 @@ async def test_a_response_that_loses_every_router_without_advancing_fails(
 
 async def test_lost_routers_still_count_after_a_new_lease(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A request that crashes all routers makes its ingress give up the lease."""
-    monkeypatch.setattr(run, "_MAX_ROUTER_LOSSES", 2)
+    monkeypatch.setattr(producer, "_MAX_ROUTER_LOSSES", 2)
     api = await cluster.add_ingress()
 
     async def crashes(call: RouterCall) -> None:
@@ -84,7 +84,7 @@ async def test_lost_routers_still_count_after_a_new_lease(cluster: Cluster, monk
 async def test_a_response_that_advances_survives_any_number_of_routers(
     api: BackgroundApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run, "_MAX_ROUTER_LOSSES", 1)
+    monkeypatch.setattr(producer, "_MAX_ROUTER_LOSSES", 1)
 
     async def crashes_after_a_token(call: RouterCall) -> None:
         call.tokens([70], call.submit.delivered)
@@ -99,7 +99,7 @@ async def test_a_response_that_advances_survives_any_number_of_routers(
 async def test_a_response_fails_at_its_deadline(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     api = await cluster.add_ingress(background_deadline_s=3_600)
     # The response was accepted almost an hour ago.
-    monkeypatch.setattr("segue_ingress.responses.background.handlers.unix_ms", lambda: run.unix_ms() - 3_599_900)
+    monkeypatch.setattr("segue_ingress.responses.background.handlers.unix_ms", lambda: timing.unix_ms() - 3_599_900)
     api.stall_after("hel")
     *_, error, failed = await api.events(await api.start())
     assert (error["code"], failed["response"]["status"]) == ("deadline_exceeded", "failed")
