@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tokenizers import Tokenizer
 
-from segue.images import ImageRule
+from segue.image_rules import ImageRule
 from tests.services.ingress.support.real_templates import FAMILIES
 from tests.support.random_models import write_random_model
 from tests.support.vision_models import VISION_FAMILIES

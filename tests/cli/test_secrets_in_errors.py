@@ -13,7 +13,8 @@ from typer.testing import CliRunner
 
 from segue.models.errors import ModelError
 from segue.redaction import redact
-from segue.service.settings import ServiceSettings, SettingsError, load
+from segue.service.settings import ServiceSettings
+from segue.service.settings_loader import SettingsError, load
 from segue_catalog.settings import CatalogSettings
 from segue_cli.__main__ import app
 from segue_worker.models.source import resolve

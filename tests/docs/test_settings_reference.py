@@ -8,7 +8,8 @@ import pytest
 
 from docs.generate_settings import OUTPUT, render
 from k8s.schema import SETTINGS
-from segue.service.settings import SERVICES, load
+from segue.service.settings import SERVICES
+from segue.service.settings_loader import load
 
 SHARED_VALUES = {
     "otlp_endpoint": "http://collector:4317",

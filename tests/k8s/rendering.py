@@ -12,7 +12,7 @@ import yaml
 
 from k8s.render import MANIFESTS
 from k8s.schema import SETTINGS
-from segue.service.settings import load
+from segue.service.settings_loader import load
 
 Object = dict[str, Any]
 

@@ -21,7 +21,7 @@ from segue.images import image_key
 from segue.s3.client import S3Client
 from segue.s3.errors import StoreDeniedError
 from segue.s3.settings import S3Config
-from segue.service.settings import load
+from segue.service.settings_loader import load
 from segue_catalog.etcd.client import Tls
 from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.facts.decisions import DECISIONS_PREFIX

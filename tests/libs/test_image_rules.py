@@ -9,7 +9,8 @@ from transformers.models.gemma4.image_processing_pil_gemma4 import get_aspect_ra
 from transformers.models.idefics3.image_processing_pil_idefics3 import Idefics3ImageProcessorPil
 from transformers.models.qwen2_vl.image_processing_pil_qwen2_vl import smart_resize
 
-from segue.images import MAX_ASPECT_RATIO, MAX_PIXELS, MAX_SIDE, Image, ImageRule, check_size
+from segue.image_rules import ImageRule
+from segue.images import MAX_ASPECT_RATIO, MAX_PIXELS, MAX_SIDE, Image, check_size
 
 
 def sizes(count: int = 300) -> Iterator[tuple[int, int]]:

@@ -12,7 +12,7 @@ from typing import Any
 import PIL.Image
 from tokenizers import AddedToken, Tokenizer
 
-from segue.images import ImageRule
+from segue.image_rules import ImageRule
 from segue_worker.models.tiny import VOCAB, write_tiny_without_weights
 
 _TEXT = {"vocab_size": VOCAB + 128, "max_position_embeddings": 16_384}

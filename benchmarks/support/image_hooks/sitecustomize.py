@@ -14,7 +14,7 @@ from pathlib import Path
 
 
 def _give_rule(folder: Path) -> None:
-    from segue.images import ImageRule
+    from segue.image_rules import ImageRule
     from segue_worker.engines.base import EngineInfo
     from segue_worker.engines.echo import engine
 

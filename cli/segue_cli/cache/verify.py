@@ -21,7 +21,7 @@ from segue.continuation.objects import open_by_key
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.s3.errors import StoreError
 from segue.s3.settings import S3Config
-from segue.service.settings import SettingsError, load
+from segue.service.settings_loader import SettingsError, load
 from segue_catalog.parallel import gather
 from segue_catalog.settings import CatalogSettings
 from segue_cli.cache.client import iter_chunks, iter_pages, read_chunk

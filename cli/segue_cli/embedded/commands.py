@@ -24,7 +24,8 @@ import typer
 
 from segue.redaction import redact_input
 from segue.service.errors import StartError
-from segue.service.settings import SERVICES, SettingsError
+from segue.service.settings import SERVICES
+from segue.service.settings_loader import SettingsError
 from segue_cli.discovery import DEFAULT_STATE
 from segue_cli.embedded.gpus import GpuError, find_gpus
 from segue_cli.embedded.models import DEFAULT_MODEL, DEMO_MODEL

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 
-from segue.service.settings import load
+from segue.service.settings_loader import load
 from segue_cli.embedded.models import served_name
 from segue_worker.settings import WorkerSettings
 

@@ -7,11 +7,12 @@ Each of these functions returns an `ObjectView` of that memory:
     open_object    Also checks the object's identity, its content id, and that its token ids are the prompt's.
     open_by_key    Like `open_object`, but without the prompt. The token ids must produce the key's chunk hash.
 
-Comparing token ids with the prompt protects even against hash collisions. A failed check raises an `ObjectError`, and
-the bytes must not be used.
+Because `open_object` compares the token ids themselves, it also refuses another chunk whose hash collides with the
+expected one. A failed check raises an `ObjectError`, and the bytes must not be used.
 
 numpy has no bfloat16, so bfloat16 tensors are returned as uint16 arrays of their raw bits.
-`object_format` describes the file layout, in which a tensor's "slot" is its dtype, shape and position.
+An object is a safetensors file, whose layout is in `object_format`. A `TensorSlot` is the dtype, shape and position of
+one tensor in it.
 """
 
 from collections.abc import Callable
@@ -70,7 +71,7 @@ class ObjectView:
         """Return all tensors but the token ids as one flat array that shares the buffer."""
         first = self.format.slots[0]
         tokens = self.format.slots_by_name[TOKENS_TENSOR]
-        # Tensors are ordered by dtype, so the token ids come either first or last.
+        # Tensors are ordered by dtype. The token ids come last if the KV cache is float32, and otherwise first.
         if first is tokens:
             start = tokens.offset + tokens.nbytes
             end = self.format.size
@@ -103,7 +104,7 @@ class ObjectView:
 def begin_object(
     metadata: ObjectMetadata, group: Group, tokens: Tokens, allocate: Callable[[int], memoryview]
 ) -> ObjectView:
-    """Write an object's header and token ids into `allocate(size)`, and return a view whose KV tensors are yet to fill.
+    """Write an object's header and token ids into `allocate(size)`. The caller then fills the view's KV tensors.
 
     Raises:
         IdentityError: If the tokens do not produce `metadata.hash`.
@@ -148,7 +149,7 @@ def open_object(data: "Buffer", *, metadata: ObjectMetadata, group: Group, conte
         TokenMismatchError: If the content id matches but the token ids differ from the prompt's.
         MalformedObjectError: If the content id matches but the object was not written in canonical form.
     """
-    view = _view_or_mismatch(data, content)
+    view = _view_or_diagnose(data, content)
     try:
         _check_metadata(view.metadata, metadata)
         if view.group != group:
@@ -156,7 +157,7 @@ def open_object(data: "Buffer", *, metadata: ObjectMetadata, group: Group, conte
                 f"object {metadata.hash} holds layers {view.group.layers}, the model has {group.layers}: "
                 "discard it and recompute"
             )
-        _check_content(view, content)
+        _check_content_id(view, content)
         if view.raw(TOKENS_TENSOR) != pack_tokens(tokens):
             raise TokenMismatchError(
                 f"object {metadata.hash} does not match the prompt's token ids in [{metadata.start}, {metadata.end}): "
@@ -174,14 +175,14 @@ def open_by_key(data: "Buffer", key: ObjectKey) -> ObjectView:
     The stored token ids must produce the chunk hash in the key.
 
     Raises:
-        ObjectError: In the same cases as `open_object`.
+        ObjectError: As in `open_object`, except that `TokenMismatchError` means that the token ids have another hash.
     """
-    view = _view_or_mismatch(data, key.content_id)
+    view = _view_or_diagnose(data, key.content_id)
     try:
         actual = view.metadata
         for name in ("fingerprint", "owner", "hash", "group"):
             _check_equal(name, getattr(actual, name), getattr(key, name))
-        _check_content(view, key.content_id)
+        _check_content_id(view, key.content_id)
         _check_chunk_hash(view)
     except BaseException:
         view.release()
@@ -190,6 +191,7 @@ def open_by_key(data: "Buffer", key: ObjectKey) -> ObjectView:
 
 
 def _check_chunk_hash(view: ObjectView) -> None:
+    """Check that the parent's hash and the stored token ids produce the chunk hash in the header."""
     try:
         chunk_hash = node_hash(view.metadata.parent, view.token_ids(), view.group.chunking)
     except IdentityError as error:
@@ -200,8 +202,8 @@ def _check_chunk_hash(view: ObjectView) -> None:
         )
 
 
-def _view_or_mismatch(data: "Buffer", content: str) -> ObjectView:
-    """Open a view, and find out the cause if its header is malformed.
+def _view_or_diagnose(data: "Buffer", expected_id: str) -> ObjectView:
+    """Like `view_object`, but find out the cause if the header is malformed.
 
     If the content id differs too, the bytes were damaged, which raises `ContentMismatchError`. If it matches, the
     object was written that way, and the `MalformedObjectError` stands.
@@ -209,16 +211,16 @@ def _view_or_mismatch(data: "Buffer", content: str) -> ObjectView:
     try:
         return view_object(data)
     except MalformedObjectError as error:
-        actual = content_id(data)
-        if actual != content:
-            raise _content_mismatch(actual, content) from error
+        actual_id = content_id(data)
+        if actual_id != expected_id:
+            raise _content_mismatch(actual_id, expected_id) from error
         raise
 
 
-def _check_content(view: ObjectView, content: str) -> None:
-    actual = view.content_id()
-    if actual != content:
-        raise _content_mismatch(actual, content)
+def _check_content_id(view: ObjectView, expected_id: str) -> None:
+    actual_id = view.content_id()
+    if actual_id != expected_id:
+        raise _content_mismatch(actual_id, expected_id)
 
 
 def _content_mismatch(actual: str, expected: str) -> ContentMismatchError:

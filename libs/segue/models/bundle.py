@@ -19,7 +19,7 @@ from typing import Literal
 from google.protobuf.message import DecodeError
 
 from segue.contracts.v1 import registration_pb2
-from segue.images import ImageRule, TextOnly
+from segue.image_rules import ImageRule, TextOnly
 from segue.models.errors import ModelFilesError, NoTokenizerError
 
 TOKENIZER = "tokenizer.json"

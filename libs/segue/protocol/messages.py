@@ -1,7 +1,8 @@
 """Immutable messages exchanged between ingress, router and worker.
 
-The classes mirror `protos/segue/v1/{common,worker,router}.proto` field by field, and the protos document every field.
-To add a field, add it in both places; `wire.convert` then converts it.
+The classes mirror `protos/segue/v1/{common,worker,router}.proto` field by field. To add a field, add it in both places;
+`wire.convert` then converts it. This file has three sections: the values that several messages contain, the messages
+between router and worker, and the messages between ingress and router.
 
 A request that meets no trouble causes these messages. Each message that a router sends to an ingress, other than a
 token run, is called a delivery.
@@ -13,8 +14,16 @@ token run, is called a delivery.
        |<-- TokenRun ------------|<-- TokenRun ---------|   repeated for all further tokens
        |<-- CompletedDelivery ---|<-- Result -----------|
 
-Durations are in milliseconds, tokens are token ids, and hashes are lowercase hex. An epoch identifies one process of a
-worker and increases at each restart. A fingerprint identifies a model variant with a compatible KV cache.
+Durations are in milliseconds, tokens are token ids, and hashes are lowercase hex. A choice is one of the `n`
+completions that a client asks for. Each choice is a request of its own.
+
+The time to first token is predicted once and measured twice:
+
+    Candidate.ttft_ms       The router's prediction, which `AttemptReport` and `Served` repeat as `predicted_ttft_ms`.
+    AttemptReport.ttft_ms   Measured by the router, from its offer until the first token arrives.
+    Timings.ttft_ms         Measured by the worker, from its acceptance until it has the first token.
+
+`first_token_ms` is only the last part of that time: the step after the prefill.
 """
 
 from __future__ import annotations
@@ -28,18 +37,31 @@ from segue.protocol.catalog_facts import ChunkEntry
 from segue.token_ids import TokenIds
 
 CRASH_RESET_TOKENS = 256
-"""Output tokens after which a request's count of lost workers or routers is reset, because it is making progress."""
+"""Output tokens after which a request's earlier losses of workers or routers no longer count against it.
+
+A request that loses too many fails, because it may be what crashes them. One that makes progress gets a new count.
+"""
 MAX_PROMPT_LOGPROBS = 1 << 19
-"""Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
+"""Limit on prompt tokens times `Sampling.prompt_logprobs`, so that the values fit one tunnel frame.
+
+A value takes up to 7 bytes: 4 for the float and 3 for its token id.
+"""
 GROWTH_TOKENS = 64
-"""Output tokens for which a worker reserves KV cache ahead of an answer; see `segue_worker.controller.machine`."""
+"""Output tokens for which a worker reserves KV cache ahead of an answer. The reservation grows as the answer does."""
 LONG_CONVERSATION_TOKENS = 2_048
 """A conversation of at least this many tokens is costly to prefill again.
 
-Its next turn is therefore worth keeping on a draining worker, or preparing on another worker.
+The conversation's next turn is therefore worth running on a draining worker that has its KV cache. Its KV cache is
+also worth prefetching onto another worker.
 """
 QUANTUM_TOKENS = 1_024
 """Tokens that an attempt generates before it may be preempted for a request that has waited too long."""
+
+Process = tuple[str, int]
+"""A worker process, identified by worker id and epoch."""
+
+
+# --- values that several messages contain ---
 
 
 class Tier(IntEnum):
@@ -111,7 +133,10 @@ class StatusCode(IntEnum):
 
 
 class SamplingFeature(StrEnum):
-    """A sampling feature that carries state from token to token, which an engine may resume imperfectly."""
+    """A sampling feature that carries state from token to token, which an engine may resume imperfectly.
+
+    Such an engine lists the feature for its model, and a request that uses the feature is then non-preemptible.
+    """
 
     GRAMMAR = "grammar"
     PENALTIES = "penalties"  # Presence and frequency. The repetition penalty treats prompt and output alike.
@@ -129,12 +154,12 @@ class Sampling:
     repetition_penalty: float = 0.0
     presence_penalty: float = 0.0
     frequency_penalty: float = 0.0
-    logit_bias: tuple[tuple[int, float], ...] = ()  # ascending by token id
-    logprobs: int = 0  # 1 for the chosen token, plus the number of alternatives
-    grammar: str = ""
+    logit_bias: tuple[tuple[int, float], ...] = ()  # Pairs of a token id and its bias, ascending by token id.
+    logprobs: int = 0  # Values per output token. 3 asks for the chosen token and the 2 most likely ones.
+    grammar: str = ""  # A serialized llguidance grammar that the output must follow.
     seed: int = 0
     min_tokens: int = 0
-    prompt_logprobs: int = 0  # like `logprobs`, for each token of the prompt
+    prompt_logprobs: int = 0  # Like `logprobs`, for each token of the prompt.
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +176,21 @@ class GenerationRequest:
 
     `tokens[:output_start]` is the prompt. When a stream is resumed on another worker, the tokens generated so far are
     appended to `tokens`, and `max_new_tokens` is reduced.
+
+    Attributes:
+        tenant_salt: The tenant's salt in hex. It is never logged.
+        choice_index: Which of the client's `n` completions this is.
+        deadline_ms: The longest wait for the next token, which every token renews. 0 selects the router's default.
+        priority: Within a tenant, lower values go first, as in the HTTP API.
+        preferred_worker: A worker that has just computed this input, for another choice or the previous slice. It gets
+            the first offer.
+        interrupted: The stream was preempted, or lost its worker or router. It goes before its tenant's other requests.
+        tokenizer: The digest of the tokenizer that made `tokens`. Empty allows any.
+        non_preemptible: The request uses a `SamplingFeature` that its engine resumes imperfectly.
+        age_ms: Time since the ingress received the request, when this message was sent. A worker can thus tell that the
+            request is from before a purge.
+        prefetch: The request only brings a stream's KV cache onto the worker that will take the stream over.
+        weights_hash: In a resubmitted stream, the weights hash of the variant that generated its tokens.
     """
 
     request_id: str
@@ -159,20 +199,20 @@ class GenerationRequest:
     output_start: int
     max_new_tokens: int
     tenant: str = "default"
-    tenant_salt: str = field(default="", repr=False)  # hex; never logged
+    tenant_salt: str = field(default="", repr=False)
     sampling: Sampling = Sampling()
     stop_token_ids: tuple[int, ...] = ()
-    choice_index: int = 0  # Which of the client's `n` completions this is.
-    deadline_ms: int = 0  # Time remaining until the next token; 0 selects the router's default.
-    priority: int = 0  # Lower values go first, as in the HTTP API.
+    choice_index: int = 0
+    deadline_ms: int = 0
+    priority: int = 0
     trace: TraceContext = TraceContext()
-    preferred_worker: str = ""  # A worker that has just computed this input. It gets the first offer.
-    interrupted: bool = False  # The stream was preempted, or lost its worker or router.
-    tokenizer: str = ""  # The digest of the tokenizer that made `tokens`. Empty allows any.
+    preferred_worker: str = ""
+    interrupted: bool = False
+    tokenizer: str = ""
     non_preemptible: bool = False
-    age_ms: int = 0  # Time since the ingress received the request, when this message was sent.
-    prefetch: bool = False  # It only brings a stream's context onto the worker that will take the stream over.
-    weights_hash: str = ""  # In a resubmitted stream, the `Model.weights_hash` that generated its tokens.
+    age_ms: int = 0
+    prefetch: bool = False
+    weights_hash: str = ""
 
     def __post_init__(self) -> None:
         if type(self.tokens) is not TokenIds:
@@ -193,7 +233,7 @@ class GenerationRequest:
         return self.priority > 0
 
     def initial_reserved_tokens(self, growth_tokens: int = GROWTH_TOKENS) -> int:
-        """Return the output tokens that a worker reserves at first."""
+        """Return the number of output tokens for which a worker reserves KV cache when it accepts the request."""
         if self.prefetch:
             return growth_tokens  # Its worker must have capacity for the stream that follows.
         return min(self.max_new_tokens, growth_tokens)
@@ -201,9 +241,9 @@ class GenerationRequest:
     def predicted_tokens(self, generated: int = 0) -> int:
         """Return the output to expect after `generated` tokens, for predicting waits.
 
-        `max_new_tokens` is often the rest of the context, and unused. So this counts at most to the end of the
-        current quantum (`QUANTUM_TOKENS`), after which the request may be preempted. With a limit of 8,000 and 1,100
-        tokens generated, the second quantum ends at 2,048, and the result is 948.
+        `max_new_tokens` is a poor estimate, because it is often the whole rest of the context. So this counts at most
+        to the end of the current quantum (`QUANTUM_TOKENS`), after which the request may be preempted. With a limit of
+        8,000 and 1,100 tokens generated, the second quantum ends at 2,048, and the result is 2,048 - 1,100 = 948.
         """
         return min(self.max_new_tokens - generated, QUANTUM_TOKENS - generated % QUANTUM_TOKENS)
 
@@ -249,22 +289,22 @@ class Usage:
     """
 
     prompt_tokens: int = 0
-    cached_tokens: int = 0
-    restored_tokens: int = 0
-    computed_tokens: int = 0
+    cached_tokens: int = 0  # Tokens whose KV cache was reused, from the device or from a lower tier.
+    restored_tokens: int = 0  # The part of `cached_tokens` that came from a lower tier.
+    computed_tokens: int = 0  # Tokens that were prefilled.
     generated_tokens: int = 0
     restored_by_tier: tuple[TierTokens, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Timings:
-    """Measured durations of the phases of one attempt. A phase that did not occur is 0."""
+    """The worker's measurements of the phases of one attempt. A phase that did not occur is 0."""
 
-    queue_ms: float = 0.0
-    restore_ms: float = 0.0
+    queue_ms: float = 0.0  # The wait for the restore to start, and then for a lane.
+    restore_ms: float = 0.0  # From the start of the restore until the KV cache is on the device.
     prefill_ms: float = 0.0
-    first_token_ms: float = 0.0
-    ttft_ms: float = 0.0
+    first_token_ms: float = 0.0  # From the end of the prefill to the first token.
+    ttft_ms: float = 0.0  # From the acceptance of the offer to the first token.
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,7 +332,9 @@ NO_PROMPT_LOGPROBS = PromptLogprobs()
 class Candidate:
     """A routing option: a worker, the cached prefix it would start from, and the predicted costs.
 
-    ttft_ms = max(queue_ms, load_ms) + restore_ms + compute_tokens * prefill_ms_per_token + first_token_ms
+    Loading overlaps with queueing, so the predicted time to first token is:
+
+        ttft_ms = max(queue_ms, load_ms) + restore_ms + compute_tokens * prefill_ms_per_token + first_token_ms
     """
 
     worker: str
@@ -300,19 +342,19 @@ class Candidate:
     fingerprint: str
     tier: Tier
     cached_tokens: int = 0
-    cached_bytes: int = 0
+    cached_bytes: int = 0  # The bytes that a restore of the prefix must load.
     queue_ms: float = 0.0
     load_ms: float = 0.0  # To bring the chunks into host memory.
     restore_ms: float = 0.0  # To copy them from there to the device.
     compute_tokens: int = 0  # The tokens to prefill.
-    prefill_ms_per_token: float = 0.0
-    first_token_ms: float = 0.0
+    prefill_ms_per_token: float = 0.0  # It already includes `correction`.
+    first_token_ms: float = 0.0  # The first decode step, plus a fixed overhead.
     ttft_ms: float = 0.0
-    correction: float = 1.0  # The calibration factor that `prefill_ms_per_token` already includes.
-    page_tokens: int = 0
-    free_pages: int = 0
+    correction: float = 1.0  # The factor by which the router has calibrated the worker's reported prefill rate.
+    page_tokens: int = 0  # The worker's page size.
+    free_pages: int = 0  # From the worker's last report, like `evictable_pages`.
     evictable_pages: int = 0
-    needed_pages: int = 0
+    needed_pages: int = 0  # The pages that the request needs on this worker.
     max_context: int = 0
     prefix_hash: str = ""  # The hash of the cached prefix's last chunk, or empty.
     penalty_ms: int = 0  # A charge for delaying the worker's other requests with a prefill.
@@ -334,7 +376,7 @@ class RankedCandidate:
 
     Attributes:
         chain: The chunks the worker would restore, starting with the first one that is not on its device.
-        shared_tokens: The value for `Offer.shared_tokens`.
+        shared_tokens: The length of the prefix that the prompt shares with earlier requests, as in `Offer`.
     """
 
     candidate: Candidate
@@ -355,7 +397,19 @@ class Pruned:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """Asks one worker process to run a request, restoring `chain` first. The worker may decline."""
+    """Asks one worker process to run a request. The worker may decline.
+
+    Attributes:
+        candidate: The router's plan for this worker: the cached prefix, its tier and the predicted times.
+        chain: The stored chunks to restore, starting after the prefix that is on the device.
+        tenant_weight: The weight by which the worker divides its capacity among tenants. 0 means 1.
+        suspect: A crash report has named the prompt. A worker runs only one suspect at a time, until its first token.
+        shared_tokens: The length of the prefix that the prompt shares with earlier requests. A model with sparse layer
+            groups stores its windows there, so that a later restore can end there. It is 0 for other models.
+        starved_ms: For how long a starved request has waited at the router. It is 0 for all others.
+        reserve_if_declined: If the worker declines because it is full, it makes a `StarvationReservation`.
+        prompt_key: The router's hash of the prompt, by which a `CrashReport` names it.
+    """
 
     assignment: AssignmentId
     epoch: int
@@ -363,14 +417,12 @@ class Offer:
     fingerprint: str
     candidate: Candidate
     chain: tuple[ChunkEntry, ...] = ()
-    tenant_weight: float = 0.0  # 0 means 1.
-    suspect: bool = False  # The prompt may have crashed a worker; see `segue_router.controller.quarantine`.
-    # The length of the prefix that the prompt shares with earlier requests. A model with sparse layer groups stores its
-    # windows at that boundary. It is 0 for other models.
+    tenant_weight: float = 0.0
+    suspect: bool = False
     shared_tokens: int = 0
-    starved_ms: int = 0  # For how long a starved request has waited at the router. It is 0 for all others.
-    reserve_if_declined: bool = False  # If the worker is full, it makes a `StarvationReservation`.
-    prompt_key: int = 0  # The router's hash of the prompt, by which a `CrashReport` names it.
+    starved_ms: int = 0
+    reserve_if_declined: bool = False
+    prompt_key: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -401,9 +453,9 @@ class StarvationReservation:
     Attributes:
         request_id: The starved request.
         tenant: Its `tenant_tag`.
-        priority: Its priority. The tenant's requests with a lower value may still overtake it.
+        priority: Its priority. The tenant's more urgent requests, which have a lower value, may still overtake it.
         all_tenants: Whether other tenants' requests must wait too.
-        spare_tokens: The KV cache that is available beyond the reservation.
+        spare_tokens: The KV cache that is available beyond the reservation. Any request may have this much.
     """
 
     request_id: str
@@ -423,15 +475,19 @@ class StarvationReservation:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """A worker's queue time, its assignment counts, and the page counts of its largest layer group."""
+    """A worker's queue time, its assignment counts, and the page counts of its largest layer group.
+
+    A full worker may still accept an offer by preempting an answer of the `dominant_tenant`, or the background work of
+    the offer's own tenant. It reports both, so that a router knows which offers are worth making.
+    """
 
     queue_ms: float = 0.0  # The predicted wait before a new assignment's prefill would start.
     active: int = 0  # Accepted assignments that have not ended.
     decoding: int = 0  # Active assignments that are past their prefill.
     waiting: int = 0  # Active assignments that have no lane yet.
     pages: Pages = Pages()
-    dominant_tenant: str = ""  # The `tenant_tag` of the tenant that uses the most capacity for its tenant weight.
-    queue_full: bool = False
+    dominant_tenant: str = ""  # The `tenant_tag` of the tenant that uses the most, relative to its tenant weight.
+    queue_full: bool = False  # The worker has its maximum number of assignments.
     starvation_reservations: tuple[StarvationReservation, ...] = ()
     background_tenants: tuple[str, ...] = ()  # The `tenant_tag` of each tenant with preemptible background work.
     headroom_tokens: int = 0  # Available KV cache that offers cannot get, because accepted answers will grow into it.
@@ -451,7 +507,10 @@ class OfferReply:
 
 @dataclass(frozen=True, slots=True)
 class Delta:
-    """An attempt's first tokens. `index` is the position of the first one in the request's output, across attempts."""
+    """An attempt's first tokens, with its usage and timings. All its further tokens are sent as `TokenRun`s.
+
+    `index` is the position of the first token in the request's output, counted over all attempts.
+    """
 
     assignment: AssignmentId
     epoch: int
@@ -474,7 +533,11 @@ class TokenRun:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A worker's final message for an assignment."""
+    """A worker's final message for an assignment.
+
+    `heartbeat` is the sequence number of the last heartbeat sent to this router, or 0. Once the router has that
+    heartbeat, it knows the prefixes that the assignment left in the cache.
+    """
 
     assignment: AssignmentId
     epoch: int
@@ -483,24 +546,24 @@ class Result:
     error: str = ""
     usage: Usage = Usage()
     timings: Timings = Timings()
-    heartbeat: int = 0  # Sequence number of the last heartbeat sent to this router before the result, or 0.
+    heartbeat: int = 0
     lost_images: tuple[str, ...] = ()  # Digests of the images that are missing or corrupt in the bucket.
 
 
 @dataclass(frozen=True, slots=True)
 class Resident:
-    """A prefix of `end` tokens that a worker has on its device (GPU) or in prefill (INFLIGHT)."""
+    """A prefix of `end` tokens that is resident on a worker (tier GPU), or will be after a prefill (tier INFLIGHT)."""
 
     hash: str
     end: int
     tier: Tier
     fingerprint: str
-    arrival_ms: float = 0.0  # INFLIGHT: ms until the running prefill passes the boundary
+    arrival_ms: float = 0.0  # For INFLIGHT, the predicted time until the prefill has computed `end` tokens.
 
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """A prefix that a worker no longer has in the given tier."""
+    """Withdraws the `Resident` with this hash, because the worker no longer has the prefix in the given tier."""
 
     hash: str
     tier: Tier
@@ -555,18 +618,33 @@ class TierCost:
 class Heartbeat:
     """A worker's periodic report of its load, measured costs and cached prefixes.
 
-    The cached prefixes are reported as changes since the previous heartbeat.
+    The cache is reported as changes since the previous heartbeat, separately for the device and for the lower tiers.
+    A router that is new, or has missed a change, needs a complete report:
+
+        where         changes              complete report
+        device        `resident`, `gone`   One heartbeat, with `snapshot` set.
+        RAM and SSD   `held`               A listing. It starts with `held_reset`, and can take several heartbeats.
 
     Attributes:
         sequence: Counts from 1 for each router, so that the router can detect a missed change.
-        repeats: The number of directly preceding heartbeats that were lost with a tunnel, and whose changes this one
-            includes (see `ElectTunnel`).
+        draining: The worker is about to stop, so routers should hand its streams over.
+        lanes: The maximum number of sequences in a batch.
         models: The fingerprints of the loaded variants.
+        prefill: The prefill speed by ascending prompt length.
+        decode: The duration of a decode step by ascending batch size.
+        tiers: The cost of reading from each tier.
         resident: The prefixes that were added or have changed on the device.
         gone: The prefixes that have left the device.
-        snapshot: `resident` lists all prefixes on the device, and replaces the earlier reports.
-        held: The changes to the RAM and SSD tiers.
-        held_reset: The router must forget the contents of those tiers, which this and the next heartbeats list anew.
+        snapshot: `resident` has all prefixes on the device, and replaces the earlier reports.
+        bytes_per_token: The size of one token's KV cache over all layers.
+        max_num_batched_tokens: The maximum number of tokens in one step of the engine, or 0 if it is not reported.
+        tokenizer: The digest of the worker's tokenizer.
+        held: The objects that have entered or left RAM and SSD. During a listing, it also has older objects.
+        held_reset: A listing starts, so the router must first forget the contents of RAM and SSD.
+        repeats: The number of directly preceding heartbeats that the router has missed, and whose changes this one
+            includes. If heartbeats 8 and 9 were lost with a tunnel, heartbeat 10 has `repeats=2`.
+        routers: The number of routers that get this worker's heartbeats, or 0 if it is not reported.
+        engine_timeout_ms: The time after which the worker fails a stalled attempt, or 0 if it is not reported.
     """
 
     worker: str
@@ -585,13 +663,13 @@ class Heartbeat:
     gone: tuple[Gone, ...] = ()
     snapshot: bool = False
     bytes_per_token: int = 0
-    max_num_batched_tokens: int = 0  # maximum tokens in one device step; 0 = not reported
+    max_num_batched_tokens: int = 0
     tokenizer: str = ""
     held: tuple[HeldObjects, ...] = ()
     held_reset: bool = False
     repeats: int = 0
-    routers: int = 0  # routers that get this worker's heartbeats; 0 = not reported
-    engine_timeout_ms: int = 0  # time after which the worker fails a stalled attempt; 0 = not reported
+    routers: int = 0
+    engine_timeout_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -612,9 +690,16 @@ class SnapshotRequest:
 
 @dataclass(frozen=True, slots=True)
 class ElectTunnel:
-    """Tells a worker to send this router's heartbeats on this tunnel. The highest `term` wins.
+    """Tells a worker to send this router's heartbeats on the tunnel that carries this message.
 
-    The worker continues from heartbeat `sequence`. With 0, it starts with a snapshot and a new listing.
+    A router can have several tunnels to a worker, but only one carries heartbeats. If it is lost, the router elects
+    another.
+
+    Attributes:
+        term: Numbers the router's elections. The worker ignores one that is not higher than the last, because messages
+            on different tunnels can overtake each other.
+        sequence: The last heartbeat that the router has applied. The next one includes all changes since then. With 0,
+            or a number that the worker no longer remembers, this message also acts as a `SnapshotRequest`.
     """
 
     term: int
@@ -641,6 +726,7 @@ TunnelValue = (
     | ElectTunnel
     | UnknownMessage
 )
+"""Any message between router and worker. Their tunnel carries each one as a `TunnelMessage`."""
 
 
 # --- ingress <-> router ---
@@ -654,9 +740,11 @@ class Submission:
         delivered: Tokens at the end of `request.tokens` that the client already received.
         fingerprint: The model variant that generated the last of them. It is preferred, and only variants with the same
             weights may continue. Empty allows any variant.
-        last_attempt: The attempt number after which numbering continues.
+        last_attempt: The last attempt number of the previous slice. Numbering continues after it, because a worker
+            declines a repeated number.
         has_alternative: Whether the ingress can try another router if this one reaches no worker.
-        admitted: Whether it is a later choice or slice of a client request, and so must not be shed.
+        admitted: Whether it is a later choice or slice of a client request that has already started. The router then
+            never refuses it because of overload.
     """
 
     request: GenerationRequest
@@ -676,7 +764,15 @@ class CancelRequest:
 
 @dataclass(frozen=True, slots=True)
 class AttemptReport:
-    """The cost of one attempt up to its first token. Its input is the prompt plus `resumed_at` output tokens."""
+    """The cost of one attempt up to its first token. It is sent with that token, so it survives the router's loss.
+
+    Attributes:
+        resumed_at: The output tokens that were delivered before this attempt. Its input is the prompt plus these.
+        tier: The farthest tier that supplied cached tokens, or NONE.
+        timings: The worker's measurements.
+        predicted_ttft_ms: The predicted time from the offer to the first token.
+        ttft_ms: The same interval as the router has measured it.
+    """
 
     attempt: int
     worker: str
@@ -698,15 +794,15 @@ class TokensDelivery:
     tokens: tuple[int, ...]
     logprobs: tuple[TokenLogprobs, ...] = ()
     usage: Usage = Usage()
-    fingerprint: str = ""
+    fingerprint: str = ""  # The variant that generated the tokens. The ingress needs it to resume at another router.
     started: tuple[AttemptReport, ...] = ()  # One report for each attempt whose first token is in this delivery.
     prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
-    weights_hash: str = ""  # That of `fingerprint`. The router adds it on the way out of its state machine.
+    weights_hash: str = ""  # The weights hash of the variant in `fingerprint`, which a resume needs too.
 
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """How a request was served.
+    """A summary of all attempts of a request, in its final delivery. An `AttemptReport` describes a single attempt.
 
     `worker` and `epoch` describe the last attempt, and `workers` lists the workers that produced tokens. The tier,
     timings and prediction describe the first attempt that produced tokens.
@@ -762,16 +858,14 @@ class CancelledDelivery:
 
 Delivery = TokensDelivery | CompletedDelivery | ErrorDelivery | CancelledDelivery
 AttachValue = Submission | CancelRequest | Delivery | TokenRun | UnknownMessage
-
-Process = tuple[str, int]
-"""A worker process, identified by worker id and epoch."""
+"""Any message between ingress and router. Their tunnel is the RPC `Router.Attach`, which carries `AttachMessage`s."""
 
 
 def pages_needed(tokens: int, new_tokens: int, page_tokens: int, resident_tokens: int) -> int:
     """Return the number of new pages that a request needs for its input and `new_tokens` of output.
 
-    Full pages of the cached prefix (`resident_tokens`) are shared and cost nothing. Here 164 tokens need 11 pages, of
-    which 2 are shared:
+    Full pages of the cached prefix (`resident_tokens`) are shared and cost nothing. Here 100 + 64 tokens need 11 pages
+    of 16 tokens. The 40 resident tokens fill 2 of those, which leaves 9:
 
     >>> pages_needed(tokens=100, new_tokens=64, page_tokens=16, resident_tokens=40)
     9

@@ -1,8 +1,11 @@
 """A blocking S3 client for one bucket, with socket timeouts and typed errors.
 
-The client never retries, because only the caller knows how much time is left and whether a retry is worthwhile.
-Callers that do retry share `MAX_ATTEMPTS` and `RETRY_BACKOFF`. `_translate` turns every exception of the `minio`
-package and of urllib3 into a `StoreError`, whose `is_outage` tells whether a retry can help.
+The client never retries a refused or timed-out request, because only the caller knows how much time is left and
+whether a retry is worthwhile. Callers that do retry share `MAX_ATTEMPTS` and `RETRY_BACKOFF`.
+
+Requests go through the `minio` package, and through `minio_private` where its public API lacks a feature. Each runs
+inside `_typed_errors`, which turns any exception into a `StoreError`, whose `is_outage` tells whether a retry can help.
+"The store" is the S3 server.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ MAX_ATTEMPTS = 6
 RETRY_BACKOFF = Backoff(initial_s=0.04, max_s=0.4)
 """The delays add up to at most a second, after which a caller learns that the store is down."""
 
+_MAX_REASON_CHARS = 300
 _NOT_FOUND_CODES = ("NoSuchKey", "NoSuchObject", "ResourceNotFound")
 _CONDITION_FAILED_CODE = "PreconditionFailed"
 _DENIED_CODES = (
@@ -101,8 +105,9 @@ class Download:
 
         If the request was `ranged`, the size is the last number in a header such as `Content-Range: bytes 0-99/4096`.
         """
-        text = self._response.headers.get("content-range" if ranged else "content-length", "").rpartition("/")[2]
-        return int(text) if text.isdigit() else None
+        header = self._response.headers.get("content-range" if ranged else "content-length", "")
+        _, _, size = header.rpartition("/")
+        return int(size) if size.isdigit() else None
 
     def read(self) -> bytes:
         """Read the whole body. Raises `StoreError` if the connection fails."""
@@ -134,10 +139,17 @@ class Download:
 class S3Client:
     """Thread-safe access to one bucket. Every request may raise `StoreError`.
 
+    A thread can wrap its requests in `deadline`, if it must be done at a certain time, or in `timeout`, if each wait
+    has a limit. `deadline` takes precedence. Either one sets a limit, which applies as follows:
+
+        waiting for                                     ends at
+        data to be sent, or a PUT's or POST's response  the thread's limit, or after `timeout_s` if it has none
+        a connection, or any other response's bytes     the thread's limit or after `timeout_s`, whichever is first
+
     Args:
         config: The bucket and its credentials.
         connections: Number of connections kept open for reuse.
-        timeout_s: Maximum time to wait for a connection or for the next bytes of a response.
+        timeout_s: The socket timeout.
     """
 
     def __init__(self, config: S3Config, *, connections: int, timeout_s: float) -> None:
@@ -157,11 +169,7 @@ class S3Client:
 
     @contextmanager
     def deadline(self, expires_at: float) -> Iterator[None]:
-        """Limit this thread's socket timeouts to a `time.monotonic` deadline, for the duration of the block.
-
-        Sending, and waiting for the response to a PUT or POST, may last until the deadline. Other waits also end after
-        the client's own `timeout_s`.
-        """
+        """Limit this thread's socket timeouts to a `time.monotonic` deadline, for the duration of the block."""
         self._http.thread_state.deadline = expires_at
         try:
             yield
@@ -170,10 +178,7 @@ class S3Client:
 
     @contextmanager
     def timeout(self, timeout_s: float) -> Iterator[None]:
-        """Replace this thread's socket timeout, for the duration of the block.
-
-        A value above the client's own `timeout_s` applies only to sending, and to the response to a PUT or POST.
-        """
+        """Limit each of this thread's waits to this many seconds, for the duration of the block."""
         self._http.thread_state.timeout_s = timeout_s
         try:
             yield
@@ -187,27 +192,31 @@ class S3Client:
         if not create:
             raise BucketMissingError(self._endpoint, self._bucket)
         # Another replica may create it first.
-        self._request(lambda: self._minio.make_bucket(self._bucket), "BucketAlreadyOwnedByYou", "BucketAlreadyExists")
+        self._request(
+            lambda: self._minio.make_bucket(self._bucket), none_on=("BucketAlreadyOwnedByYou", "BucketAlreadyExists")
+        )
 
     def stat(self, key: str) -> ObjectStat | None:
-        """Return an object's size, or None if it does not exist."""
-        head = self._request(lambda: self._minio.stat_object(self._bucket, key), *_NOT_FOUND_CODES)
+        """Return an object's size and the time of its last write, or None if it does not exist."""
+        head = self._request(lambda: self._minio.stat_object(self._bucket, key), none_on=_NOT_FOUND_CODES)
         return None if head is None else ObjectStat(head.size or 0, _unix_ms(head.last_modified))
 
     def download(self, key: str, offset: int = 0, length: int = 0, *, etag: str = "") -> Download | None:
-        """Start reading an object, or return None if it does not exist, or has another ETag than a given one.
+        """Start reading `length` bytes of an object at `offset`. A `length` of 0 reads to the end.
 
-        A `length` of 0 reads to the end.
+        Returns:
+            None if the object does not exist, or if `etag` is given and the object's ETag differs.
         """
         condition: dict[str, Any] = {"If-Match": f'"{etag}"'} if etag else {}
         get = partial(self._minio.get_object, self._bucket, key, offset, length, request_headers=condition)
-        response = self._request(get, *_NOT_FOUND_CODES, _CONDITION_FAILED_CODE)
+        response = self._request(get, none_on=(*_NOT_FOUND_CODES, _CONDITION_FAILED_CODE))
         return None if response is None else Download(response, self._endpoint)
 
     def put(self, key: str, body: bytes | memoryview, *, overwrite: bool) -> bool:
         """Write an object. Return False if the key exists and `overwrite` is false.
 
-        A memoryview is sent without a checksum, here and in `upload_part`, so its readers must verify it.
+        A memoryview is sent without a checksum, here and in `upload_part`, because hashing costs more than sending.
+        Pass one only for an object that its readers verify, as they do with KV cache.
         """
         write = partial(minio_private.put_object, self._minio, self._bucket, key, body, self._write_headers)
         return self._write(write, overwrite)
@@ -216,28 +225,33 @@ class S3Client:
         """Delete an object if it exists."""
         self._request(lambda: self._minio.remove_object(self._bucket, key))
 
-    def remove_many(self, keys: list[str]) -> None:
-        """Delete up to 1,000 objects.
+    def remove_many(self, remaining: list[str]) -> None:
+        """Delete the objects with these keys, which may be up to 1,000.
+
+        If only some deletions fail, this method shortens the list `remaining` in place to their keys, so that a retry
+        with the same list sends only those. Otherwise the list stays as it is.
 
         Raises:
-            StoreError: If any deletion fails. If the store names the failed objects, this method first removes all
-                other keys from the list `keys`, so that the caller can repeat the call with the same list.
+            StoreError: If any deletion fails.
         """
         with _typed_errors(self._endpoint):
-            results = self._minio.remove_objects(self._bucket, [DeleteObject(key) for key in keys])
+            results = self._minio.remove_objects(self._bucket, [DeleteObject(key) for key in remaining])
             errors = [error for error in results if error.code not in _NOT_FOUND_CODES]
         if not errors:
             return
 
-        # Report a denial if there is one, because a retry cannot help then. Status 500 marks other errors as an outage.
-        first = next((error for error in errors if error.code in _DENIED_CODES), errors[0])
-        reason = f"{first.code} for the deletion of {first.name}, and {len(errors) - 1} more errors"
-        failure: StoreError = StoreResponseError(self._endpoint, reason, first.code, status=500)
-        if first.code in _DENIED_CODES:
+        # Report a denial if there is one, because a retry cannot help then.
+        reported = next((error for error in errors if error.code in _DENIED_CODES), errors[0])
+        reason = f"{reported.code} for the deletion of {reported.name}, and {len(errors) - 1} more errors"
+        failure: StoreError
+        if reported.code in _DENIED_CODES:
             failure = StoreDeniedError(self._endpoint, reason)
-        if all(error.name for error in errors):  # An error without a key is about the whole request.
-            keys[:] = [str(error.name) for error in errors]
-            failure.undeleted_keys = frozenset(keys)
+        else:
+            # Status 500 makes it an outage, which callers retry.
+            failure = StoreResponseError(self._endpoint, reason, reported.code, status=500)
+        if all(error.name for error in errors):  # `name` is the key. An error without one is about the whole request.
+            remaining[:] = [str(error.name) for error in errors]
+            failure.undeleted_keys = frozenset(remaining)
         raise failure
 
     def list_objects(self, prefix: str, after: str | None = None) -> tuple[ListedObject, ...]:
@@ -250,7 +264,7 @@ class S3Client:
             )
 
     def list_folders(self, prefix: str) -> tuple[str, ...]:
-        """Return the distinct key prefixes that continue `prefix` up to the next "/", inclusive."""
+        """Return the folders directly under `prefix`. For "a/", the keys "a/b/1" and "a/b/2" give "a/b/"."""
         with _typed_errors(self._endpoint):
             return tuple(
                 str(item.object_name) for item in self._minio.list_objects(self._bucket, prefix) if item.is_dir
@@ -276,7 +290,8 @@ class S3Client:
     def abort_upload(self, upload: Upload) -> None:
         """Delete an unfinished upload if it still exists."""
         self._request(
-            lambda: minio_private.abort_upload(self._minio, self._bucket, upload.key, upload.upload_id), "NoSuchUpload"
+            lambda: minio_private.abort_upload(self._minio, self._bucket, upload.key, upload.upload_id),
+            none_on=("NoSuchUpload",),
         )
 
     def list_uploads(self, prefix: str, after: Upload | None = None) -> tuple[tuple[Upload, ...], bool]:
@@ -290,25 +305,28 @@ class S3Client:
         return tuple(uploads), page.is_truncated
 
     def abort(self) -> None:
-        """Make the requests of all threads fail, now and later."""
+        """Make the running and later requests of all threads fail, so that a shutdown need not wait for them."""
         self._http.abort()
 
     def close(self) -> None:
-        """Close the idle connections."""
+        """Close the idle connections. Running requests continue, unless `abort` was called."""
         self._http.clear()
 
     def _write(self, send: Callable[[dict[str, str]], object], overwrite: bool) -> bool:
-        """Call `send` with the headers that forbid overwriting, or with none. Return whether the object was written."""
-        condition = {} if overwrite else {"If-None-Match": "*"}
-        return self._request(lambda: send(condition), _CONDITION_FAILED_CODE) is not None
+        """Make a write request, and return whether the object was written.
 
-    def _request(self, send: Callable[[], T], *expected_codes: str) -> T | None:
-        """Make a request. Return None if the store responds with one of the expected error codes."""
+        `send` takes the headers of the write's condition, and returns the store's response, which is never None.
+        """
+        condition = {} if overwrite else {"If-None-Match": "*"}
+        return self._request(lambda: send(condition), none_on=(_CONDITION_FAILED_CODE,)) is not None
+
+    def _request(self, send: Callable[[], T], *, none_on: Sequence[str] = ()) -> T | None:
+        """Make a request. Return None if the store responds with one of the S3 error codes in `none_on`."""
         try:
             with _typed_errors(self._endpoint):
                 return send()
         except StoreResponseError as error:
-            if error.code in expected_codes:
+            if error.code in none_on:
                 return None
             raise
 
@@ -337,7 +355,8 @@ def _translate(error: Exception, endpoint: str) -> StoreError:
         if code in _DENIED_CODES or error.response.status == 403:
             return StoreDeniedError(endpoint, code)
         return StoreResponseError(endpoint, f"{code}: {error.message}", code, error.response.status)
-    reason = redact(" ".join(f"{type(error).__name__}: {error}".split()))[:300]
+    one_line = " ".join(f"{type(error).__name__}: {error}".split())
+    reason = redact(one_line)[:_MAX_REASON_CHARS]
     if isinstance(error, urllib3.exceptions.SSLError):
         remedy = "check that s3_endpoint matches the store's certificate, and that s3_ca_file is its CA's PEM file"
         failure = StoreUnavailableError(endpoint, reason, remedy=remedy)

@@ -1,8 +1,8 @@
 """The process scaffolding that all Segue services share.
 
-A service's `__main__` calls `lifecycle.main(Settings, build)`. That loads the `settings`, sets up `logs`, `metrics` and
-`telemetry`, and starts a `grpc_server`, whose `interceptors` turn `errors` into gRPC statuses. It all runs on
-the `event_loop`. With `startup`, `build` waits for the service's dependencies.
+A service's `__main__` calls `lifecycle.main(Settings, build)`. That reads the `settings` with `settings_loader`, sets
+up `logs`, `metrics` and `telemetry`, and starts a `grpc_server`, whose `interceptors` turn `errors` into gRPC statuses.
+It all runs on the `event_loop`. With `startup`, `build` waits for the service's dependencies.
 
 Clients use `channel` to connect and `watch` to follow a stream. `failover` moves a `switching_channel` away from
 a server that cannot work. `transport` holds the TLS and keepalive options that clients and servers must agree on.

@@ -9,11 +9,13 @@
 
     main(RouterSettings, build)
 
-Probes are served while `build` runs, and the service becomes ready when it returns. SIGTERM, SIGINT or a crash in
-background work (see `segue.supervision`) starts the shutdown:
+`main` loads the settings and calls `run`, which creates the event loop. That calls `serve`, which handles signals and
+creates the `Service`. `/healthz` and `/readyz` are served while `build` runs, and the service becomes ready when it
+returns. SIGTERM, SIGINT or an unhandled exception in a background task, callback or thread starts the shutdown:
 
 1. The service turns unready but accepts requests for another `shutdown_delay_s`.
-2. The drain callbacks run concurrently, for up to `shutdown_grace_s`. They must close long-lived streams.
+2. The callbacks given to `on_drain` finish the work in flight, and must close long-lived streams. They run
+   concurrently, for up to `shutdown_grace_s` (the grace period).
 3. The gRPC server rejects new calls, and cancels running calls when the grace period ends.
 4. Background tasks are cancelled.
 5. Resources are closed in reverse order, and traces are flushed.
@@ -48,7 +50,8 @@ from segue.service.grpc_server import GrpcServer
 from segue.service.logs import get_logger
 from segue.service.malloc import keep_freed_memory
 from segue.service.metrics import Metrics
-from segue.service.settings import ServiceSettings, SettingsError, load
+from segue.service.settings import ServiceSettings
+from segue.service.settings_loader import SettingsError, load
 from segue.service.transport import Transport
 from segue.supervision import handle_crashes
 
@@ -56,7 +59,7 @@ S = TypeVar("S", bound=ServiceSettings)
 T = TypeVar("T")
 
 Build = Callable[[S, "Service"], Awaitable[object]]
-Drain = Callable[[float], Awaitable[None]]
+Drain = Callable[[float], Awaitable[None]]  # It takes the seconds that are left of the grace period.
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -64,16 +67,19 @@ EXIT_SETTINGS = 2
 
 # After a crash, running requests may be waiting on the dead component, so the grace period is short.
 _CRASH_GRACE_S = 3.0
-_CLOSE_TIMEOUT_S = 5.0
-_WATCHDOG_SLACK_S = 30.0
-_EXIT_MARGIN_S = 0.5
-_MAX_CAUSE_CHARS = 1_000
+_CLOSE_TIMEOUT_S = 5.0  # For closing one resource, or for cancelled tasks to end.
+_WATCHDOG_SLACK_S = 30.0  # How long after the end of the grace period the watchdog normally fires.
+_EXIT_MARGIN_S = 0.5  # How long before that end it fires with `exits_within_grace`, at most.
+_MAX_CAUSE_CHARS = 1_000  # For the failure that the last log line repeats.
 
 log = get_logger(__name__)
 
 
 class Service:
     """A running service, with which `build` registers its servicers, background tasks and resources.
+
+    `set_readiness` decides whether Kubernetes sends connections here. `set_serving` only tells gRPC clients to prefer
+    another replica. `stop` shuts the service down gracefully, and `abort` exits without a shutdown.
 
     Attributes:
         exits_within_grace: Exit before `shutdown_grace_s` is over, even if resources are still being closed. The drain
@@ -86,7 +92,7 @@ class Service:
         self.metrics = Metrics(settings.service)
         self.exits_within_grace = False
         self._grpc = GrpcServer(settings.listen, self.transport)
-        self._started = False  # Whether the gRPC server was started. A service without servicers never starts it.
+        self._grpc_started = False  # A service without servicers never starts its gRPC server.
         self._tasks = tasks
         self._background: set[asyncio.Task[None]] = set()
         self._drains: list[Drain] = []
@@ -100,10 +106,10 @@ class Service:
         """Register a servicer, given its generated `add_XServicer_to_server` and a name such as segue.v1.Router."""
         self._grpc.add(servicer, register, full_name)
 
-    async def enter(self, resource: AbstractAsyncContextManager[T]) -> T:
+    async def enter(self, manager: AbstractAsyncContextManager[T]) -> T:
         """Enter a context manager now, and exit it at shutdown after the background tasks have stopped."""
-        value = await resource.__aenter__()
-        self.on_close(type(resource).__name__, lambda: resource.__aexit__(None, None, None))
+        value = await manager.__aenter__()
+        self.on_close(type(manager).__name__, lambda: manager.__aexit__(None, None, None))
         return value
 
     def on_close(self, name: str, close: Callable[[], Awaitable[object]]) -> None:
@@ -138,7 +144,7 @@ class Service:
         Raises:
             StartError: If the address cannot be bound.
         """
-        self._started = True
+        self._grpc_started = True
         return await self._grpc.start(listen)
 
     @property
@@ -146,8 +152,11 @@ class Service:
         """The gRPC server's address as HOST:PORT, once it has started."""
         return self._grpc.target
 
-    async def set_ready(self, unready_reason: str | None) -> None:
-        """Mark the service unready with a reason, or ready with None. A reason set during `build` persists."""
+    async def set_readiness(self, unready_reason: str | None) -> None:
+        """Set `/readyz` and the gRPC health status: unready with a reason, or ready with None.
+
+        A reason that is set during `build` keeps the service unready after `build` has returned.
+        """
         if self._stopping.is_set():
             return
         self._unready_reason = unready_reason
@@ -182,7 +191,7 @@ class Service:
 
     async def abort(self, reason: str) -> NoReturn:
         """Turn unready and exit with status 1 at once, for a failure that would block a graceful shutdown."""
-        await self.set_ready(reason)
+        await self.set_readiness(reason)
         log.error("exiting without a shutdown", reason=reason)
         _exit_now(EXIT_FAILED)
 
@@ -202,12 +211,10 @@ class Service:
             await self.metrics.start(self.settings.metrics_listen)
             await self._unless_stopped(build(self))
             if not self._stopping.is_set():
-                if self._grpc.has_services and not self._started:
+                if self._grpc.has_services and not self._grpc_started:
                     await self.start()
-                await self.set_ready(self._unready_reason)  # The service is ready, unless `build` has set a reason.
-                listen = {"listen": self.target} if self._started else {}
-                metrics = f"{self.settings.metrics_listen.rpartition(':')[0]}:{self.metrics.port}"
-                log.info("serving", **listen, metrics=metrics)
+                await self.set_readiness(self._unready_reason)  # Ready, unless `build` has set a reason.
+                self._log_addresses()
                 await self._stopping.wait()
         except (StartError, ServiceError) as error:
             self._failure = error
@@ -219,11 +226,21 @@ class Service:
             self._stopping.set()
             await self._shut_down()
 
+    def _log_addresses(self) -> None:
+        """Log the addresses with their actual ports, because a setting may ask for any free port."""
+        metrics_host, _, _ = self.settings.metrics_listen.rpartition(":")
+        metrics_address = f"{metrics_host}:{self.metrics.port}"
+        if self._grpc_started:
+            log.info("serving", listen=self.target, metrics=metrics_address)
+        else:
+            log.info("serving", metrics=metrics_address)
+
     def _load_tls(self) -> None:
         """Check the TLS files before a slow `build`, and export their metrics."""
         tls = self.transport.tls
         if tls is not None:
-            # The TLS counters are one instance without labels. Reading them through `counters` also checks the files.
+            # `export_each` reads pairs of label values and counters. Here there is one pair, without labels. Each
+            # scrape calls `counters`, which also checks whether the files have been renewed.
             self.metrics.export_each("tls", TlsCounters, lambda: [((), tls.counters())])
             self.metrics.export_each("rpc", AccessCounters, self._grpc.access.counters.items, labels=("method", "role"))
         elif self.settings.needs_tls():
@@ -245,28 +262,31 @@ class Service:
 
     async def _shut_down(self) -> None:
         """Run the five steps that the module's docstring lists, under a watchdog."""
-        now = asyncio.get_running_loop().time
+        loop = asyncio.get_running_loop()
         grace = self.settings.shutdown_grace_s
         delay = self.settings.shutdown_delay_s
         if self._failure is not None:
             grace = min(grace, _CRASH_GRACE_S)
             delay = 0.0
         if self.exits_within_grace and self._failure is None:
-            margin_s = min(_EXIT_MARGIN_S, grace / 50)  # A short grace period loses at most 2 % to the margin.
+            margin_s = min(_EXIT_MARGIN_S, grace / 50)  # A short grace period loses only a fiftieth to the margin.
             _exit_after(delay + grace - margin_s, EXIT_OK)
         else:
             _exit_after(delay + grace + _WATCHDOG_SLACK_S, EXIT_FAILED)
 
+        # 1. Turn unready.
         self.metrics.set_ready("stopping")
         await self._grpc.begin_shutdown()
-        if self._started:
+        if self._grpc_started:
             await asyncio.sleep(delay)
 
-        deadline = now() + grace
+        # 2 and 3. The drain callbacks and the running gRPC calls share the grace period.
+        deadline = loop.time() + grace
         await self._drain(deadline)
-        if self._started:
-            await self._grpc.stop(max(0.0, deadline - now()))
+        if self._grpc_started:
+            await self._grpc.stop(max(0.0, deadline - loop.time()))
 
+        # 4 and 5. Stop the tasks before closing the resources that they use.
         await self._cancel_background()
         for name, close in reversed(self._closers):
             try:
@@ -314,13 +334,14 @@ async def serve(settings: S, build: Build[S]) -> int:
     async with asyncio.TaskGroup() as tasks:
         service = Service(settings, tasks)
         signals = [signal.SIGTERM, signal.SIGINT]
-        received: list[signal.Signals] = []
+        signalled = False
 
         def on_signal(signum: signal.Signals) -> None:
-            if received:
+            nonlocal signalled
+            if signalled:
                 log.warning("second signal: exiting immediately", signal=signum.name)
                 _exit_now(128 + signum)
-            received.append(signum)
+            signalled = True
             service.stop(signum.name)
 
         async def build_and_freeze(service: Service) -> None:
@@ -331,7 +352,7 @@ async def serve(settings: S, build: Build[S]) -> int:
         for signum in signals:
             loop.add_signal_handler(signum, on_signal, signum)
         try:
-            with handle_crashes(service.stop):
+            with handle_crashes(service.stop):  # For tasks, callbacks and threads that `Service.spawn` does not run.
                 await service._run(build_and_freeze)
         finally:
             for signum in signals:
@@ -383,7 +404,7 @@ def _rare_collections() -> Iterator[None]:
     """Collect garbage rarely during the block, which saves a second while torch and transformers are imported.
 
     Collection is not turned off, because a start may wait long for a dependency, and each failed call leaves about
-    13 kB in reference cycles. The threshold limits that garbage to about 40 MB.
+    13 kB in reference cycles. A collection after every 100,000 new objects limits that garbage to about 40 MB.
     """
     thresholds = gc.get_threshold()
     gc.set_threshold(100_000)

@@ -3,9 +3,10 @@
 There are three ways to create a span: `span` wraps a block, `begin` and `finish` serve a phase that crosses tasks, and
 `record` adds a phase that was timed elsewhere.
 
-Only unary gRPC calls are instrumented, and only within a trace, so periodic calls start no traces of their own.
-Segue's streams are long-lived and carry many requests. Those requests pass their context in message fields, through
-`inject` and `extract`. A service with tracing disabled still forwards the context, so it does not break the trace.
+A unary gRPC call gets a span only if its caller is already in a trace, so periodic calls start no traces of their own.
+A streaming call gets none, because Segue's streams are long-lived and carry many requests. Those requests pass their
+trace context in message fields, through `inject` and `extract`. A service with tracing disabled still forwards the
+context, so it does not break the trace.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ class TraceHeaders(NamedTuple):
 
 
 class _State:
-    """The process's tracer. OpenTelemetry's global provider is not used, because tests could not reset it."""
+    """Holds the process's tracer in class attributes, which `configure` sets and `shutdown` resets.
+
+    OpenTelemetry's global provider is not used, because tests could not reset it.
+    """
 
     provider: TracerProvider | None = None
     tracer: Tracer = NoOpTracer()
@@ -66,7 +70,8 @@ def configure(service: str, endpoint: str | None) -> bool:
     if not separator:
         scheme = "http"
         address = endpoint
-    if scheme not in ("http", "https") or not address.rpartition(":")[2].rstrip("/").isdigit():
+    port = address.rpartition(":")[2].rstrip("/")
+    if scheme not in ("http", "https") or not port.isdigit():
         raise StartError(f"otlp_endpoint is {endpoint!r}", remedy="give http://HOST:PORT or https://HOST:PORT")
     # Import lazily, so that a service without tracing does not load the SDK.
     from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
@@ -151,7 +156,12 @@ def begin(
 ) -> Span:
     """Start a span without making it current. End it with `finish`. The default parent is the current span."""
     return _State.tracer.start_span(
-        name, parent, kind, dict(attributes or {}), [Link(linked.get_span_context()) for linked in links], started_ns
+        name,
+        context=parent,
+        kind=kind,
+        attributes=dict(attributes or {}),
+        links=[Link(linked.get_span_context()) for linked in links],
+        start_time=started_ns,
     )
 
 
@@ -187,9 +197,9 @@ def context_of(span: Span) -> Context:
 
 def inject(context: Context | None = None) -> TraceHeaders:
     """Serialize a context, by default the current one, for a message."""
-    carrier: dict[str, str] = {}
-    _PROPAGATOR.inject(carrier, context)
-    return TraceHeaders(carrier.get("traceparent", ""), carrier.get("tracestate", ""))
+    headers: dict[str, str] = {}
+    _PROPAGATOR.inject(headers, context)
+    return TraceHeaders(headers.get("traceparent", ""), headers.get("tracestate", ""))
 
 
 def extract(traceparent: str, tracestate: str = "") -> Context:
@@ -208,8 +218,8 @@ def client_interceptors() -> list[Any]:
     def in_trace(_call: object) -> bool:
         return trace.get_current_span().is_recording()
 
-    unary = aio_client_interceptors(_State.provider, in_trace)[0]  # type: ignore[no-untyped-call, unused-ignore]
-    return [unary]
+    interceptors = aio_client_interceptors(_State.provider, in_trace)  # type: ignore[no-untyped-call, unused-ignore]
+    return [interceptors[0]]  # The other three are for streaming calls.
 
 
 def server_interceptors() -> list[Any]:
@@ -231,12 +241,13 @@ class _UnaryOnly(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-arg, un
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: grpc.HandlerCallDetails
     ) -> Any:
-        handler = await continuation(handler_call_details)
+        handler = await continuation(handler_call_details)  # In gRPC's terms, this looks up the method's handler.
         traced = any(key == "traceparent" for key, _ in handler_call_details.invocation_metadata or ())
         is_unary = handler is not None and not (handler.request_streaming or handler.response_streaming)
         if not (is_unary and traced):
             return handler
 
+        # The inner interceptor expects to look the handler up too, so give it the one that was found.
         async def resolved_handler(_details: Any) -> Any:
             return handler
 

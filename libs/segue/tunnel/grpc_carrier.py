@@ -1,88 +1,48 @@
 """Run tunnels over gRPC's bidirectional Attach streams, as client (`dial`) or server (`with_attach`).
 
+Attach is the streaming method of a router or worker that a peer calls to open a tunnel. `ClientCarrier` and
+`ServerCarrier` give the two ends of that call the `Carrier` interface, through which a `Tunnel` reads and writes.
+
 The streams carry raw bytes and bypass gRPC's serializers, so that a malformed frame closes the tunnel with a specific
 reason instead of failing inside gRPC. The wire format is the same as that of the generated stubs.
 
-Three properties of grpc.aio matter here:
+Code that uses a carrier must allow for three properties of grpc.aio:
 
 - Cancelling a pending read cancels the whole call.
-- A server sees a broken connection as a normal end of stream.
+- A server sees a broken connection as a normal end of stream, so `ServerCarrier.read` returns None for both.
 - A client that writes after the server's handler has returned loses the messages that it has not read yet.
 """
 
 import asyncio
-import types
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
-from typing import Any, Generic, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 import grpc
 import grpc.aio
 
 from .carrier import Carrier
+from .eager_coroutine import EagerCoroutine
 from .errors import CarrierLostError, CloseReason
 from .tunnel import Tunnel
 
 # gRPC's type stubs do not cover the calls and contexts of raw methods.
 Call = Any
 Context = Any
-T = TypeVar("T")
 
 _EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]
 
 # The signature of a generated `add_<Name>Servicer_to_server(servicer, server)`.
 Register = Callable[[Any, Any], None]
+# Serves one Attach call.
 Attach = Callable[[Carrier, Context], Awaitable[None]]
 # Checks the server of a call, for example its version, given the call and the address. It refuses by raising.
 CheckServer = Callable[[Call, str], Awaitable[None]]
 
-_ABORTS = {
+# The status with which a server ends the call, if it has closed the tunnel for this reason.
+_ABORT_CODES = {
     CloseReason.CORRUPT: grpc.StatusCode.DATA_LOSS,
     CloseReason.PROTOCOL: grpc.StatusCode.INVALID_ARGUMENT,
 }
-
-
-class _EagerCall(Generic[T]):
-    """Starts a coroutine immediately and lets the caller await its result later, once.
-
-    A task would be too expensive for every message, and it would not start until the caller next yields. This class
-    therefore drives the coroutine by hand:
-
-    1. The constructor runs it up to its first suspension, and keeps the future that it waits for in `_awaited`. If the
-       coroutine ends instead, `_outcome` keeps its exception, or the `StopIteration` that holds its return value.
-    2. `result` yields that future to the awaiting task, as the coroutine itself would have, and then runs the rest.
-    """
-
-    __slots__ = ("_awaited", "_coroutine", "_outcome")
-
-    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
-        self._coroutine = coroutine
-        self._awaited: Any = None
-        self._outcome: BaseException | None = None
-        try:
-            self._awaited = coroutine.send(None)
-        except BaseException as outcome:
-            self._outcome = outcome
-
-    @types.coroutine
-    def result(self) -> Generator[Any, Any, T]:
-        """Run the coroutine to completion and return its result or raise its exception."""
-        if isinstance(self._outcome, StopIteration):
-            return self._outcome.value  # type: ignore[no-any-return]
-        if self._outcome is not None:
-            raise self._outcome
-        try:
-            yield self._awaited
-        except BaseException as error:
-            # Forward the cancellation. The coroutine may handle it and continue to wait.
-            try:
-                yield self._coroutine.throw(error)
-            except StopIteration as stop:
-                return stop.value  # type: ignore[no-any-return]
-        return (yield from self._coroutine)  # type: ignore[no-any-return]
-
-    def drop(self) -> None:
-        """Close the coroutine without awaiting it."""
-        self._coroutine.close()
 
 
 class ClientCarrier:
@@ -92,7 +52,7 @@ class ClientCarrier:
         self._open_call = call  # None after `cancel`.
         self._check_server = check_server
         self._peer = peer
-        self._next_read: _EagerCall[Any] | None = None  # The read that was started ahead. None before the first read.
+        self._next_read: EagerCoroutine[Any] | None = None  # Started by the previous `read`, for the next one.
 
     @property
     def peer(self) -> str:
@@ -101,6 +61,7 @@ class ClientCarrier:
 
     @property
     def _call(self) -> Call:
+        """The gRPC call. Raises `CarrierLostError` after `cancel`."""
         if self._open_call is None:
             raise CarrierLostError("the call was cancelled")
         return self._open_call
@@ -113,7 +74,7 @@ class ClientCarrier:
             data = await (pending.result() if pending is not None else self._read_first())
             if data is not _EOF:
                 # Read ahead, so that gRPC fetches the next message while this one is processed.
-                self._next_read = _EagerCall(self._call.read())
+                self._next_read = EagerCoroutine(self._call.read())
         except grpc.aio.AioRpcError as error:
             raise CarrierLostError(_describe(error)) from None
         except (grpc.aio.BaseError, asyncio.InvalidStateError) as error:
@@ -121,7 +82,11 @@ class ClientCarrier:
         return None if data is _EOF else bytes(data)
 
     async def _read_first(self) -> Any:
-        """Read the first message, and run `check_server` if the server has answered or does not know the method."""
+        """Read the first message, and run `check_server` on the server that has sent it.
+
+        A server of another protocol version refuses the call as UNIMPLEMENTED. The check runs then too, so that it
+        can report the mismatch.
+        """
         try:
             data = await self._call.read()
         except grpc.aio.AioRpcError as error:
@@ -153,7 +118,8 @@ class ClientCarrier:
     def cancel(self) -> None:
         """Cancel the call and any pending read."""
         # Drop the reference to the call. gRPC keeps a connection open, even on a closed channel, while any of its call
-        # objects exists. This carrier may outlive its tunnel's end by hours, because a tunnel is in reference cycles.
+        # objects exists. This carrier may exist for hours after its tunnel has ended, because a tunnel is in reference
+        # cycles, which only the garbage collector frees.
         call = self._open_call
         if call is not None:
             self._open_call = None
@@ -211,8 +177,8 @@ def dial(
     remains responsible for closing the channel. `check_server` receives the call and `target` before the first message
     is returned, and refuses the server by raising `AioRpcError`.
     """
-    raw: Any = channel.stream_stream(f"/{service}/{method}", request_serializer=None, response_deserializer=None)
-    return ClientCarrier(raw(metadata=tuple(metadata) or None), target, check_server)
+    start_call: Any = channel.stream_stream(f"/{service}/{method}", request_serializer=None, response_deserializer=None)
+    return ClientCarrier(start_call(metadata=tuple(metadata) or None), target, check_server)
 
 
 def with_attach(register: Register, service: str, attach: Attach, *, method: str = "Attach") -> Register:
@@ -221,13 +187,15 @@ def with_attach(register: Register, service: str, attach: Attach, *, method: str
     `attach` should create a tunnel on the carrier and await `serve_tunnel`. `service` is the service's full name.
     """
 
-    async def behaviour(_requests: object, context: Context) -> None:
+    async def handle_call(_requests: object, context: Context) -> None:
         await attach(ServerCarrier(context), context)
 
     def register_both(servicer: Any, server: Any) -> None:
         register(servicer, server)
         # The later registration of a method overrides the generated one.
-        handler = grpc.stream_stream_rpc_method_handler(behaviour, request_deserializer=None, response_serializer=None)
+        handler = grpc.stream_stream_rpc_method_handler(
+            handle_call, request_deserializer=None, response_serializer=None
+        )
         server.add_registered_method_handlers(service, {method: handler})
 
     return register_both
@@ -236,7 +204,7 @@ def with_attach(register: Register, service: str, attach: Attach, *, method: str
 async def serve_tunnel(tunnel: Tunnel, context: Context) -> None:
     """Run an accepted tunnel until it ends. If the peer sent invalid frames, abort the call with an error status."""
     closed = await tunnel.run()
-    code = _ABORTS.get(closed.reason)
+    code = _ABORT_CODES.get(closed.reason)
     if code is not None and not closed.by_peer:
         await context.abort(code, closed.detail)
 

@@ -58,7 +58,7 @@ class Ingress:
             reason = self._not_ready_reason()
             if api.not_ready_reason not in (reason, "stopping"):
                 api.not_ready_reason = reason
-                await service.set_ready(reason)
+                await service.set_readiness(reason)
             api.metrics.counters.request_memory_bytes = api.memory.reserved
             with suppress(TimeoutError):
                 async with asyncio.timeout(_STATUS_INTERVAL_S):

@@ -1,4 +1,4 @@
-"""Ingress configuration. `segue.service.settings` loads it from flags, the environment and a TOML file."""
+"""Ingress configuration. `segue.service.settings_loader` loads it from flags, the environment and a file."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ class ReadinessReporter:
             self._changed.clear()
             is_starting = not self._started.is_set() and loop.time() < deadline
             reason = _why_not_ready(pool, endpoints, monitor, is_starting=is_starting)
-            await self._service.set_ready(reason)
+            await self._service.set_readiness(reason)
             self._reported.set()
             if reason is None:
                 self._started.set()

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 from segue.models.errors import ModelError
 from segue.s3.settings import S3Config
 from segue.service.errors import StartError
-from segue.service.settings import SettingsError, load
+from segue.service.settings_loader import SettingsError, load
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.vllm.factory import check_before_download
 from segue_worker.engines.vllm.serve_command import adopt_serve_command

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import grpc
 
 from segue.contracts.v1 import worker_pb2_grpc
-from segue.images import ImageRule, TextOnly
+from segue.image_rules import ImageRule, TextOnly
 from segue.models.bundle import Bundle, read_bundle
 from segue.models.errors import ModelError
 from segue.service.access import Role
@@ -79,7 +79,7 @@ async def build(settings: WorkerSettings, service: Service, engine: Engine | Non
     with startup_phase("open storage"):
         storage = await _open_storage(settings, service, engine, catalog, worker_id)
     registration = Registration(catalog, settings.catalog, worker_id, bundle)
-    mark_unready = partial(service.set_ready, unready_reason="drain requested; restart the worker to serve again")
+    mark_unready = partial(service.set_readiness, unready_reason="drain requested; restart the worker to serve again")
     worker = Worker(settings, engine, storage, registration, on_drain=mark_unready)
 
     # Hand the worker to the service, which serves its methods and drains it at shutdown. The Attach method carries the

@@ -1,6 +1,6 @@
 """The worker's settings. Each field is also a command-line flag and an environment variable.
 
-`segue.service.settings` loads them, and docs/settings.md is generated from the descriptions, under the heading of each
+`settings_loader.load` loads them, and docs/settings.md is generated from the descriptions, under the heading of each
 field's `Group`.
 """
 

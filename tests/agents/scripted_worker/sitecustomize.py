@@ -76,7 +76,7 @@ def _install(folder: Path) -> None:
 def _take_images(rule_file: Path) -> None:
     from torch.nn import Embedding
 
-    from segue.images import ImageRule
+    from segue.image_rules import ImageRule
     from segue_worker import server
     from segue_worker.engines.native.runtime import loop
 

@@ -45,7 +45,7 @@ CONSTANTS: dict[str, dict[str, dict[str, float]]] = {
         "segue_catalog.gc.workers": {"EPOCH_MS": _DAY_MS, "CONFIRMATION_MS": 2 * _DAY_MS},
         "segue_catalog.gc.orphans": {"ORPHAN_AGE_MS": 2 * _DAY_MS},  # It must exceed the timeouts of checkpoints.
         "segue_catalog.gc.eviction": {"_QUEUE_TTL_S": DAY_S},
-        "segue_catalog.gc.upkeep": {"_COMPACTION_INTERVAL_S": 10},
+        "segue_catalog.gc.compaction": {"_COMPACTION_INTERVAL_S": 10},
     },
     "router": {
         "segue_router.controller.quarantine": {"QUARANTINE_MS": _DAY_MS},
@@ -89,7 +89,7 @@ def _take_images() -> None:
     """Publish a rule for images, and compute their ids like text. The native engine never reads an image's file."""
     from torch.nn import Embedding
 
-    from segue.images import ImageRule
+    from segue.image_rules import ImageRule
     from segue_worker import server
     from segue_worker.engines.native.runtime import loop
 

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from segue.service.settings import load
+from segue.service.settings_loader import load
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.cluster import Cluster, ClusterSpec, EngineName
 from segue_cli.embedded.models import ModelUnavailableError

@@ -16,7 +16,7 @@ import pytest
 from typer.testing import CliRunner
 
 from segue import nvidia
-from segue.service.settings import load
+from segue.service.settings_loader import load
 from segue_cli import up
 from segue_cli.__main__ import app
 from segue_cli.demo.command import demo_spec

@@ -102,7 +102,7 @@ async def build(settings: SampleSettings, service: Service) -> None:
     if fault == "start-error":
         raise StartError("model not found", remedy="check the path")
     if fault == "not-ready":
-        await service.set_ready("loading")
+        await service.set_readiness("loading")
     if fault == "slow-start":
         await asyncio.Event().wait()
     service.spawn(background(fault), "sample work")

@@ -12,7 +12,8 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ByteSize, Field, SecretStr
 
-from segue.service.settings import Group, ServiceSettings, SettingsError, load
+from segue.service.settings import Group, ServiceSettings
+from segue.service.settings_loader import SettingsError, load
 
 
 class Limits(BaseModel, extra="forbid"):

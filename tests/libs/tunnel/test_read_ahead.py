@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 
 from segue.tunnel import CarrierLostError
-from segue.tunnel.grpc_carrier import ClientCarrier, _EagerCall
+from segue.tunnel.eager_coroutine import EagerCoroutine
+from segue.tunnel.grpc_carrier import ClientCarrier
 
 
 class FakeRead:
@@ -31,7 +32,7 @@ class FakeRead:
 
 async def test_eager_call_starts_before_it_is_awaited() -> None:
     operation = FakeRead()
-    call = _EagerCall(operation())
+    call = EagerCoroutine(operation())
     assert operation.started
     operation.answer.set_result(b"x")
     assert await call.result() == b"x!"
@@ -44,15 +45,15 @@ async def test_immediate_result_or_error_is_kept() -> None:
     async def fails() -> int:
         raise ZeroDivisionError
 
-    assert await _EagerCall(succeeds()).result() == 7
+    assert await EagerCoroutine(succeeds()).result() == 7
     with pytest.raises(ZeroDivisionError):
-        await _EagerCall(fails()).result()
+        await EagerCoroutine(fails()).result()
 
 
 @pytest.mark.parametrize("steps", [0, 1])
 async def test_cancellation_reaches_the_coroutine(steps: int) -> None:
     operation = FakeRead()
-    call = _EagerCall(operation())
+    call = EagerCoroutine(operation())
 
     async def wait() -> bytes:
         return await call.result()

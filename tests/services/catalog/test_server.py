@@ -23,7 +23,7 @@ from segue.s3.async_client import AsyncS3Client
 from segue.s3.errors import BucketMissingError, StoreDeniedError
 from segue.service.channel import open_channel
 from segue.service.lifecycle import Service
-from segue.service.settings import SettingsError, load
+from segue.service.settings_loader import SettingsError, load
 from segue.service.transport import Transport
 from segue_catalog.etcd.client import _has_quorum
 from segue_catalog.etcd.errors import EtcdUnavailableError

@@ -13,7 +13,7 @@ import httpx2
 import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
-from segue.service.settings import SettingsError, load
+from segue.service.settings_loader import SettingsError, load
 from segue_cli.embedded.polling import poll
 from segue_ingress.settings import IngressSettings
 from tests.services.ingress.support.fakes import fake_catalog, fake_router, stalls_after

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.service.settings import SettingsError, load
+from segue.service.settings_loader import SettingsError, load
 from segue_ingress.settings import IngressSettings
 
 TLS = "--tls-cert-file=a --tls-key-file=b --tls-ca-file=c"

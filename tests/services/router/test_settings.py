@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.service.settings import SettingsError, load
+from segue.service.settings_loader import SettingsError, load
 from segue_router.settings import RouterSettings
 from tests.services.router.support.fake_worker import MANUAL, scripted_worker
 from tests.services.router.support.harness import request, running

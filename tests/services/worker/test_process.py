@@ -14,7 +14,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from segue.contracts.v1 import worker_pb2, worker_pb2_grpc
-from segue.service.settings import load
+from segue.service.settings_loader import load
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.harness import (
     DIRECT_NEW_TOKENS,

@@ -3,14 +3,18 @@
 A dataclass and its message have the same field names, so one loop over the fields converts every type. A field that
 exists on only one side fails at import.
 
-Encoding is strict: each value must have exactly its declared type, which keeps process-local objects off the wire.
-Decoding tolerates enum numbers and drops fields from newer versions, so check a request with `unknown_field` first.
+Encoding is strict: each value must have exactly its declared type. An object that has a meaning only in this process,
+such as a tensor, therefore raises `LocalOnlyError` and never reaches the wire.
 
-Three tables at the end of this file drive the loops:
+Decoding tolerates messages from a newer release: an unknown enum number becomes a fallback member, and an unknown field
+is dropped. A request must not lose a field silently, so check it with `unknown_field`.
 
-    _FIELDS                 By dataclass and field name: how the field is converted (its `_Layout`), and its item type.
-    _FIELDS_BY_DESCRIPTOR   The same with the field's name, by protobuf field descriptor.
-    _UNSET                  By dataclass and field name: the value that an unset protobuf field decodes to.
+The loops read these tables, which the end of this file computes at import:
+
+    _FIELDS                 The `_Conversion` and the item type of each field, by dataclass and field name.
+    _FIELDS_BY_DESCRIPTOR   The same, preceded by the field's name, by protobuf field descriptor.
+    _UNSET                  The value that an unset protobuf field decodes to, by dataclass and field name.
+    _FLAT_CLASSES           The dataclasses without nested or repeated fields.
 """
 
 from __future__ import annotations
@@ -83,8 +87,21 @@ PROTOS: dict[type, type[Message]] = {
     catalog_facts.ChunkEntry: chunks_pb2.ChunkEntry,
 }
 
-_Layout = Literal["scalar", "enum", "message", "scalars", "messages", "map", "packed"]
-"""How a field is converted. The plurals are repeated fields, "map" is `logit_bias`, and "packed" is `TokenIds`."""
+_Conversion = Literal["scalar", "enum", "message", "repeated_scalar", "repeated_message", "map", "token_ids"]
+"""How a field is converted. This follows from its annotation, and so does its item type:
+
+    annotation                      conversion         item type
+    int, float, str, bool, bytes    scalar             the annotation
+    Tier                            enum               Tier
+    Usage                           message            Usage
+    tuple[int, ...]                 repeated_scalar    int
+    tuple[Resident, ...]            repeated_message   Resident
+    tuple[tuple[int, float], ...]   map                tuple
+    TokenIds                        token_ids          TokenIds
+"""
+
+# The types that a scalar may have, where its declared type is not the only one.
+_ACCEPTED_TYPES: dict[type, tuple[type, ...]] = {float: (float, int)}
 
 
 def to_proto(value: object) -> Message:
@@ -102,62 +119,66 @@ def to_proto(value: object) -> Message:
 
 
 def fill_proto(message: Message, value: object) -> None:
-    """Copy `value` into an empty message, such as a field of an envelope. Raises like `to_proto`."""
+    """Copy `value` into an empty message, such as a field of another message. Raises like `to_proto`."""
     _fill(message, value, type(value), type(value).__name__)
 
 
-def from_proto(kind: type[T], message: Message, **envelope: Any) -> T:
-    """Build the dataclass `kind` from `message`. `envelope` supplies the fields that are stored outside of it."""
+def from_proto(cls: type[T], message: Message, **outer_fields: Any) -> T:
+    """Build the dataclass `cls` from `message`.
+
+    `outer_fields` supplies the fields that an enclosing message holds, such as the `request_id` of a `Delivery`.
+    """
     # Most fields of most messages are unset, and reading an unset repeated or message field is slow.
-    values = _UNSET[kind] | envelope
+    values = _UNSET[cls] | outer_fields
     for descriptor, value in message.ListFields():
-        name, layout, item_type = _FIELDS_BY_DESCRIPTOR[descriptor]
-        if layout == "scalar":
+        name, conversion, item_type = _FIELDS_BY_DESCRIPTOR[descriptor]
+        if conversion == "scalar":
             values[name] = value
-        elif layout == "message":
+        elif conversion == "message":
             values[name] = from_proto(item_type, value)
-        elif layout == "scalars":
+        elif conversion == "repeated_scalar":
             values[name] = tuple(value[:])  # Slicing is faster than iterating.
-        elif layout == "packed":
+        elif conversion == "token_ids":
             values[name] = read_tokens(value)
-        elif layout == "enum":
+        elif conversion == "enum":
             values[name] = _enum_member(item_type, value)
-        elif layout == "messages":
+        elif conversion == "repeated_message":
             values[name] = _from_protos(item_type, value[:])
         else:  # A map.
             values[name] = tuple(sorted(value.items()))
-    return kind(**values)
+    return cls(**values)
 
 
-def _from_protos(kind: Any, protos: list[Message]) -> tuple[Any, ...]:
+def _from_protos(cls: Any, protos: list[Message]) -> tuple[Any, ...]:
     """Convert the items of a repeated field.
 
     A heartbeat can list thousands of small items. If they have only scalar fields, reading one field of all the items
     at a time is faster.
     """
-    if kind not in _FLAT_KINDS:
-        return tuple([from_proto(kind, message) for message in protos])
+    if cls not in _FLAT_CLASSES:
+        return tuple([from_proto(cls, message) for message in protos])
     columns: list[Iterable[Any]] = []
-    for name, (layout, item_type) in _FIELDS[kind].items():
+    for name, (conversion, item_type) in _FIELDS[cls].items():
         column = map(attrgetter(name), protos)
-        columns.append(map(partial(_enum_member, item_type), column) if layout == "enum" else column)
-    return tuple(map(kind, *columns))  # Item i is built from the i-th value of every column.
+        columns.append(map(partial(_enum_member, item_type), column) if conversion == "enum" else column)
+    return tuple(map(cls, *columns))  # Item i is built from the i-th value of every column.
 
 
 def unknown_field(message: Message) -> str:
     """Describe the first field of a request, at any depth, that this release does not know. Return "" if none is set.
 
-    The cost does not depend on the prompt's length. An offer's chain is skipped: it grows with the prompt, and affects
-    only the speed.
+    The cost does not depend on the prompt's length, because the chunks in an offer's chain are skipped. Ignoring a
+    field of theirs can make a restore slower, but does not change the answer.
     """
     unknown = UnknownFieldSet(message)
     if unknown:
         return f"this release does not know field {unknown[0].field_number} of {message.DESCRIPTOR.name}"
     for field, value in message.ListFields():
-        kind = field.message_type
-        if kind is None or kind is chunks_pb2.ChunkEntry.DESCRIPTOR or kind.GetOptions().map_entry:
+        nested = field.message_type  # None for a field of scalars.
+        if nested is None or nested is chunks_pb2.ChunkEntry.DESCRIPTOR or nested.GetOptions().map_entry:
             continue
-        for item in (value,) if isinstance(value, Message) else value:
+        items = (value,) if isinstance(value, Message) else value
+        for item in items:
             found = unknown_field(item)
             if found:
                 return found
@@ -165,52 +186,52 @@ def unknown_field(message: Message) -> str:
 
 
 @lru_cache(maxsize=256)
-def _enum_member(kind: type[IntEnum], number: int) -> IntEnum:
+def _enum_member(enum: type[IntEnum], number: int) -> IntEnum:
     """Return the member with this number. An unknown one gives UNSPECIFIED or, for a `StatusCode`, INTERNAL."""
     try:
-        return kind(number)
+        return enum(number)
     except ValueError:
-        return messages.StatusCode.INTERNAL if kind is messages.StatusCode else kind(0)
+        return messages.StatusCode.INTERNAL if enum is messages.StatusCode else enum(0)
 
 
-def _fill(message: Message, source: object, kind: type, path: str) -> None:
-    """Copy `source`, which must be exactly of type `kind`, into `message`. `path` names it in error messages."""
-    if type(source) is not kind:
+def _fill(message: Message, source: object, cls: type, path: str) -> None:
+    """Copy `source`, which must be exactly of type `cls`, into `message`. `path` names it in error messages."""
+    if type(source) is not cls:
         raise LocalOnlyError(path, source)
     message.SetInParent()  # Selects the oneof case even if the message has no fields.
-    unset = _UNSET[kind]
-    for name, (layout, item_type) in _FIELDS[kind].items():
+    unset = _UNSET[cls]
+    for name, (conversion, item_type) in _FIELDS[cls].items():
         value = getattr(source, name)
         # Skip a field that has its unset value. The test is for identity, because `False == 0` would let a value of
         # the wrong type pass. Enums are never skipped, because the unset value of a `StatusCode` is INTERNAL, which is
         # not zero and must be written.
-        if value is unset[name] and layout != "enum":
+        if value is unset[name] and conversion != "enum":
             continue
         try:
-            if layout in ("scalar", "enum"):
+            if conversion in ("scalar", "enum"):
                 if type(value) not in _ACCEPTED_TYPES.get(item_type, (item_type,)):
                     raise LocalOnlyError(f"{path}.{name}", value)
                 if value:  # Zero values are already the protobuf default.
                     setattr(message, name, value)
-            elif layout == "message":
+            elif conversion == "message":
                 _fill(getattr(message, name), value, item_type, f"{path}.{name}")
-            elif layout == "packed":
-                append_tokens(message, value)
+            elif conversion == "token_ids":
+                append_tokens(message, value)  # Such a field is always named `tokens`.
             elif type(value) is not tuple:
                 raise LocalOnlyError(f"{path}.{name}", value)
             elif value:
-                _fill_repeated(getattr(message, name), value, layout, item_type, f"{path}.{name}")
+                _fill_repeated(getattr(message, name), value, conversion, item_type, f"{path}.{name}")
         except EncodingError:
             raise
         except (ValueError, TypeError) as error:
             raise EncodingError(f"{path}.{name}", f"does not fit its protobuf field: {error}") from error
 
 
-def _fill_repeated(target: Any, items: tuple[Any, ...], layout: _Layout, item_type: type, path: str) -> None:
-    if layout == "messages":
+def _fill_repeated(target: Any, items: tuple[Any, ...], conversion: _Conversion, item_type: type, path: str) -> None:
+    if conversion == "repeated_message":
         for index, item in enumerate(items):
             _fill(target.add(), item, item_type, f"{path}[{index}]")
-    elif layout == "scalars":
+    elif conversion == "repeated_scalar":
         # Prompt logprobs can have 500,000 values, so avoid a Python-level loop unless a type is wrong.
         wrong_types = set(map(type, items)).difference(_ACCEPTED_TYPES.get(item_type, (item_type,)))
         if wrong_types:
@@ -224,54 +245,57 @@ def _fill_repeated(target: Any, items: tuple[Any, ...], layout: _Layout, item_ty
         target.update(items)
 
 
-def _describe_fields(kind: type) -> dict[str, tuple[_Layout, Any]]:
-    """Return the layout and item type of each field, after checking that the proto has the same fields."""
-    hints = typing.get_type_hints(kind)
-    if kind in typing.get_args(messages.Delivery):
-        del hints["request_id"]  # Stored in the `Delivery` envelope.
-    mismatched = set(hints) ^ set(PROTOS[kind].DESCRIPTOR.fields_by_name)
+def _describe_fields(cls: type) -> dict[str, tuple[_Conversion, Any]]:
+    """Return the conversion and item type of each field, after checking that the proto has the same fields."""
+    hints = typing.get_type_hints(cls)
+    if cls in typing.get_args(messages.Delivery):
+        del hints["request_id"]  # The enclosing `Delivery` message holds it.
+    mismatched = set(hints) ^ set(PROTOS[cls].DESCRIPTOR.fields_by_name)
     if mismatched:
-        raise TypeError(f"{kind.__name__} and its proto differ in {sorted(mismatched)}; add the fields to both")
-    return {name: _layout(hint) for name, hint in hints.items()}
+        raise TypeError(f"{cls.__name__} and its proto differ in {sorted(mismatched)}; add the fields to both")
+    return {name: _describe_annotation(hint) for name, hint in hints.items()}
 
 
-def _layout(hint: Any) -> tuple[_Layout, Any]:
+def _describe_annotation(hint: Any) -> tuple[_Conversion, Any]:
+    """Return the conversion and the item type of a field with this annotation."""
     if typing.get_origin(hint) is tuple:
         item_type = typing.get_args(hint)[0]
         if typing.get_origin(item_type) is tuple:
             return "map", tuple  # Sorted (int, float) pairs, as in `logit_bias`.
-        return ("messages" if is_dataclass(item_type) else "scalars"), item_type
+        return ("repeated_message" if is_dataclass(item_type) else "repeated_scalar"), item_type
     if hint is TokenIds:
-        return "packed", hint
+        return "token_ids", hint
     if is_dataclass(hint):
         return "message", hint
     return ("enum" if issubclass(hint, IntEnum) else "scalar"), hint
 
 
-def _unset_values(kind: type) -> dict[str, Any]:
+def _unset_values(cls: type) -> dict[str, Any]:
     """Return the value that each field has if the message does not set it."""
-    defaults = {field.name: field.default for field in fields(kind)}
+    defaults = {field.name: field.default for field in fields(cls)}
     values: dict[str, Any] = {}
-    for name, (layout, item_type) in _FIELDS[kind].items():
-        if layout == "message":
+    for name, (conversion, item_type) in _FIELDS[cls].items():
+        if conversion == "message":
             empty = item_type(**_unset_values(item_type))
             # Prefer the dataclass's own default object, so that the identity test in `_fill` can skip the field.
             values[name] = defaults[name] if defaults[name] == empty else empty
-        elif layout == "enum":
+        elif conversion == "enum":
             values[name] = _enum_member(item_type, 0)
+        elif conversion in ("scalar", "token_ids"):
+            values[name] = item_type()  # Zero, false or empty.
         else:
-            values[name] = item_type() if layout in ("scalar", "packed") else ()
+            values[name] = ()
     return values
 
 
 # These tables are computed once, because inspecting the types for every message would be slow.
-_ACCEPTED_TYPES: dict[type, tuple[type, ...]] = {float: (float, int)}
-_FIELDS = {kind: _describe_fields(kind) for kind in PROTOS}
-_UNSET = {kind: _unset_values(kind) for kind in PROTOS}
-# The dataclasses without nested or repeated fields.
-_FLAT_KINDS = {kind for kind in PROTOS if all(layout in ("scalar", "enum") for layout, _ in _FIELDS[kind].values())}
+_FIELDS = {cls: _describe_fields(cls) for cls in PROTOS}
+_UNSET = {cls: _unset_values(cls) for cls in PROTOS}
+_FLAT_CLASSES = {
+    cls for cls in PROTOS if all(conversion in ("scalar", "enum") for conversion, _ in _FIELDS[cls].values())
+}
 _FIELDS_BY_DESCRIPTOR = {
-    descriptor: (descriptor.name, *_FIELDS[kind][descriptor.name])
-    for kind, proto in PROTOS.items()
+    descriptor: (descriptor.name, *_FIELDS[cls][descriptor.name])
+    for cls, proto in PROTOS.items()
     for descriptor in proto.DESCRIPTOR.fields
 }

@@ -27,7 +27,7 @@ from typing import Generic, TypeVar
 
 from pydantic_core import to_json
 
-from segue.images import ImageRule
+from segue.image_rules import ImageRule
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import Exchange
 from segue_ingress.inference.context import ApiContext

@@ -11,7 +11,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Literal
 
-from segue.images import TextOnly
+from segue.image_rules import TextOnly
 from segue.models.template_variables import SHOW_SCHEMA
 from segue_ingress.conversation.formats import CALL_FORMATS
 from segue_ingress.conversation.messages import Conversation

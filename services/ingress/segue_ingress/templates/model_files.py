@@ -19,7 +19,8 @@ from typing import Any, NamedTuple, get_args
 
 from tokenizers import Tokenizer
 
-from segue.images import MAX_SIDE, ImageRule, TextOnly
+from segue.image_rules import ImageRule, TextOnly
+from segue.images import MAX_SIDE
 from segue.models.bundle import (
     CHAT_TEMPLATE,
     IMAGES,

@@ -44,7 +44,8 @@ from hashlib import blake2b
 from itertools import accumulate, islice, pairwise
 from typing import NamedTuple
 
-from segue.images import Image, ImageRule
+from segue.image_rules import ImageRule
+from segue.images import Image
 from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_ingress.errors import bad_request, unavailable
 from segue_ingress.limits import PromptMeter

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, TypeVar, cast
 
-from segue.images import ImageRule, TextOnly
+from segue.image_rules import ImageRule, TextOnly
 from segue.token_ids import TokenIds
 from segue_ingress.conversation.formats import CALL_FORMATS, REASONING_FORMATS, ReasoningFormat
 from segue_ingress.conversation.messages import Conversation, Message, Role, Tool

@@ -89,7 +89,7 @@ from typing import Protocol
 
 from segue.continuation.layout import GroupRange, Layout, OpaqueGroup
 from segue.continuation.objects import ObjectView
-from segue.images import ImageRule, TextOnly
+from segue.image_rules import ImageRule, TextOnly
 from segue.protocol.catalog_facts import ChunkEntry, LayerGroup, Model
 from segue.protocol.messages import (
     NO_PROMPT_LOGPROBS,

@@ -20,7 +20,8 @@ from openai.types.responses import ResponseItemList
 
 from segue.backoff import Backoff
 from segue.continuation import tenancy
-from segue.images import KEEP_IMAGES_INTERVAL_S, MAX_IMAGES, Image, ImageRule, TextOnly, find_image_spans, image_key
+from segue.image_rules import ImageRule, TextOnly
+from segue.images import KEEP_IMAGES_INTERVAL_S, MAX_IMAGES, Image, find_image_spans, image_key
 from segue.models.bundle import read_bundle
 from segue.token_ids import TokenIds
 from segue_catalog.errors import CatalogUnavailableError

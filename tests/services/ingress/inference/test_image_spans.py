@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from segue.images import TextOnly, find_image_spans
+from segue.image_rules import TextOnly
+from segue.images import find_image_spans
 from segue.models.bundle import read_bundle
 from segue.token_ids import TokenIds
 from segue_ingress.upstream import tokenizer_cache

@@ -10,7 +10,7 @@ import pytest
 
 from segue.models.bundle import unpack
 from segue.models.template_variables import check_defaults
-from segue.service.settings import load as load_settings
+from segue.service.settings_loader import load as load_settings
 from segue_ingress.templates import jinja
 from segue_ingress.templates.model_files import parse_model_files
 from segue_worker.server import _read_bundle

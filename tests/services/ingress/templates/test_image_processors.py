@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from huggingface_hub import snapshot_download
 
-from segue.images import Image, ImageRule, find_image_spans
+from segue.image_rules import ImageRule
+from segue.images import Image, find_image_spans
 from segue_ingress.conversation.messages import Conversation
 from segue_ingress.tokenizing.chat_prompt import build_chat_prompt
 from segue_ingress.tokenizing.token_cache import CacheScope, TokenCache

@@ -13,7 +13,8 @@ from unittest.mock import Mock
 import pytest
 from tokenizers import AddedToken
 
-from segue.images import Image, ImageRule, TextOnly, find_image_spans
+from segue.image_rules import ImageRule, TextOnly
+from segue.images import Image, find_image_spans
 from segue.models.bundle import IMAGES, read_bundle, unpack
 from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.json_text import parse_json

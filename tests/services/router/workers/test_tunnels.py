@@ -15,7 +15,7 @@ import pytest
 from segue.contracts.v1 import registration_pb2, router_pb2
 from segue.protocol.messages import ErrorDelivery, StatusCode
 from segue.service.errors import read_error
-from segue.service.settings import SettingsError, load
+from segue.service.settings_loader import SettingsError, load
 from segue.tunnel import CloseReason
 from segue_router.controller.effects import Outcome
 from segue_router.routing.discovery import Rejection

@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 
 from segue.continuation.tenancy import owner
-from segue.images import Image, TextOnly
+from segue.image_rules import TextOnly
+from segue.images import Image
 from segue.protocol.messages import AssignmentId, DeclineReason, FinishReason, Sampling, Tier, TierCost
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
 from segue_worker.engines.base import (

@@ -26,7 +26,8 @@ from pathlib import Path
 
 from segue.continuation.layout import Layout
 from segue.continuation.objects import ObjectView
-from segue.images import TextOnly, find_image_spans
+from segue.image_rules import TextOnly
+from segue.images import find_image_spans
 from segue.protocol.messages import NO_PROMPT_LOGPROBS, AssignmentId, DecodeCost, FinishReason, PrefillCost
 from segue.supervision import spawn
 from segue_worker.engines.base import (

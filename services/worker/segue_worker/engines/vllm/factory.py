@@ -13,7 +13,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from segue.images import TextOnly
+from segue.image_rules import TextOnly
 from segue.models.errors import ModelError
 from segue.nvidia import has_nvidia_driver
 from segue.protocol.catalog_facts import Model

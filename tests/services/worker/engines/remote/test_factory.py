@@ -13,7 +13,7 @@ from tokenizers.models import WordLevel
 
 from segue.secrets.certificates import Authority
 from segue.service.errors import StartError
-from segue.service.settings import SettingsError, load
+from segue.service.settings_loader import SettingsError, load
 from segue_worker.engines.base import EngineInfo
 from segue_worker.engines.remote.factory import load_remote_engine
 from segue_worker.settings import WorkerSettings

@@ -15,7 +15,7 @@ import pytest
 from segue.continuation.fingerprint import NumericVariant
 from segue.protocol.catalog_facts import Model
 from segue.service.errors import StartError
-from segue.service.settings import SettingsError, load
+from segue.service.settings_loader import SettingsError, load
 from segue_worker.engines.vllm.factory import _describe, host_environment, load_vllm_engine, vllm_arguments
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.vllm.scripted_host import make_ready

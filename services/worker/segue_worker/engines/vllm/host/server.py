@@ -43,7 +43,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from segue.images import TextOnly
+from segue.image_rules import TextOnly
 from segue_worker.engines.base import NAN_ERROR
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.arguments import model_overrides

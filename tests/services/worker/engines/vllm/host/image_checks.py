@@ -11,7 +11,8 @@ import numpy as np
 import PIL.Image
 from safetensors.numpy import save_file
 
-from segue.images import FAMILIES, MAX_SIDE, Image
+from segue.image_rules import FAMILIES
+from segue.images import MAX_SIDE, Image
 from segue.token_ids import TokenIds
 from segue_worker.engines.vllm.host.internals.versions import VERSION
 from segue_worker.engines.vllm.host.protocol import VLLM_CPU_VERSION, Start, Submit

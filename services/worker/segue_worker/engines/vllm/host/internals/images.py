@@ -35,7 +35,8 @@ from vllm.multimodal.inputs import (
 )
 from vllm.multimodal.processing import ProcessorInputs, TimingContext
 
-from segue.images import FAMILIES, MAX_IMAGES, ImageRule, ImageSpan, check_size, find_image_spans
+from segue.image_rules import FAMILIES, ImageRule
+from segue.images import MAX_IMAGES, ImageSpan, check_size, find_image_spans
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.vllm.host.images import JobImages
@@ -139,7 +140,7 @@ class ImageProcessor:
         overrides = {**overrides, **overrides.get("images_kwargs", {})}
         processor = info.get_hf_processor()
         processor_settings = _effective_settings(processor, overrides)
-        rule_settings = FAMILIES[family].settings(processor_settings)  # The few that decide an image's tokens.
+        rule_settings = FAMILIES[family].read_settings(processor_settings)  # The few that decide an image's tokens.
 
         # Scale large images down, unless the operator has chosen a size. The rule and vLLM's config must both change.
         is_size_given = "max_pixels" in overrides or "size" in overrides
