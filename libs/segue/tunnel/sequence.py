@@ -29,13 +29,13 @@ class SendWindow:
         """Return whether another data frame may be sent. That frame may exceed the byte limit."""
         return len(self._unacked) < self._max_frames and self.unacked_bytes < self._max_bytes
 
-    def take(self) -> int:
+    def allocate_seq(self) -> int:
         """Allocate the next sequence number."""
         seq = self._next_seq
         self._next_seq = seq + 1
         return seq
 
-    def hold(self, seq: int, size: int) -> None:
+    def add_unacked(self, seq: int, size: int) -> None:
         """Count a data frame of `size` bytes as unacknowledged."""
         self._unacked.append((seq, size))
         self.unacked_bytes += size

@@ -3,19 +3,23 @@
 Both ends use this class. The dialing end opens routes with increasing ids (`conn_id`), and the accepting end treats a
 payload with a new highest id as a new route.
 
-Control messages, such as heartbeats, belong to no route and use the id `CONTROL`.
+A payload is one message of a route, and a close is the message that ends a route. Control messages, such as heartbeats,
+belong to no route and use the id `CONTROL`. A close with that id ends the tunnel. Messages cross the stream in batches,
+called frames.
 
-`Tunnel.run` owns three tasks: the reader, the writer task, and a monitor. The monitor pings the peer, and drops any
-route whose buffer has stayed nearly full (congested) for too long. A tunnel ends in three steps:
+`Tunnel.run` owns three tasks: the reader, the writer task, and a monitor. The monitor pings the peer. It also drops a
+route if its `inbound` or `outbound` buffer has stayed nearly full (congested) for too long.
 
-1. `_end` records the first cause as a `Closed`, and tells the writer task what it must still send:
+A tunnel ends in three steps:
+
+1. `_begin_close` records the first cause as a `Closed`, and tells the writer task what it must still send:
 
        this end closes on purpose (`EXPECTED_ENDS`)   the queued payloads, and then a close
        this end closes after a failure                only a close
        the peer has closed (`by_peer`) or is lost     no payloads and no close
 
-2. `_close_gracefully` waits briefly until those are sent and the peer has ended the stream.
-3. `_finish` releases the stream, and ends every route exactly once.
+2. `_wait_for_peer` waits briefly until those are sent and the peer has ended the stream.
+3. `_finish_close` releases the stream, and ends every route exactly once.
 
 Cancelling `run` skips the second step, so no close is sent.
 """
@@ -89,12 +93,22 @@ class Handlers:
 
 
 class Tunnel:
-    """One end of a tunnel. It is inactive until `run` is awaited. `clock` returns monotonic seconds.
+    """One end of a tunnel. It is inactive until `run` is awaited.
+
+    Args:
+        carrier: The gRPC stream.
+        registry: Is shared by a set of tunnels. It has their counters, allocates route ids and limits the open routes.
+        side: Which end this is.
+        handlers: The application's callbacks.
+        config: Limits and timeouts, or None for the defaults.
+        clock: Returns monotonic seconds.
 
     Attributes:
         now: Returns seconds on a clock that stops while this process is stalled (`segue.silence`). The timeouts use it,
             so that a stall of this process is not blamed on the peer or on a route's consumer.
         entry: The registry's record of this tunnel, which has its open routes.
+        writer: The writer task with its send queue. (In the router's pool, "writer" means a whole tunnel.)
+        health: Tracks pings and blocked writes, to tell whether the tunnel is degraded or the peer is lost.
     """
 
     def __init__(
@@ -110,7 +124,7 @@ class Tunnel:
         self.config = config if config is not None else TunnelConfig()
         self.side = side
         self.health = Health(self.config.health)
-        self._clock = SilenceClock(_check_interval_s(self.config), clock)
+        self._clock = SilenceClock(step_s=_check_interval_s(self.config), clock=clock)
         self.now = self._clock.now
         self._carrier = carrier
         self._registry = registry
@@ -123,8 +137,8 @@ class Tunnel:
         self._highest_conn_id = 0
         self._closed: Closed | None = None
         self._running = False
-        self._stop = asyncio.Event()  # Set by `_end`.
-        self._connected = asyncio.Event()  # Set by the peer's first frame, and by `_end` so that `ready` stops waiting.
+        self._closing = asyncio.Event()  # Set together with `_closed`.
+        self._connected_or_closing = asyncio.Event()  # Set by the peer's first frame, or together with `_closed`.
 
     @property
     def tunnel_id(self) -> int:
@@ -159,7 +173,7 @@ class Tunnel:
             TunnelClosedError: If the tunnel has ended.
         """
         async with silence_timeout(timeout_s):
-            await self._connected.wait()
+            await self._connected_or_closing.wait()
         if self._closed is not None:
             raise TunnelClosedError(self._closed)
 
@@ -176,7 +190,10 @@ class Tunnel:
             return self.open_locked(first_payload, on_closed)
 
     def open_locked(self, first_payload: bytes, on_closed: OnClosed | None = None) -> Route:
-        """Do the same as `open`, for a caller that already holds the registry's binding lock."""
+        """Do the same as `open`, for a caller that already holds `registry.binding_lock`.
+
+        The router's pool holds that lock so that its set of tunnels cannot change while it chooses one for a route.
+        """
         if self.side is not Side.DIALING:
             raise RuntimeError("only the dialing side opens routes")
         if self._closed is not None or not self._running:
@@ -197,7 +214,7 @@ class Tunnel:
 
     def close(self, reason: CloseReason = CloseReason.SHUTDOWN, detail: str = "") -> None:
         """Start closing the tunnel. Queued payloads are sent first unless `reason` is a failure. Idempotent."""
-        self._end(Closed(reason, detail))
+        self._begin_close(Closed(reason, detail))
 
     def close_with_control(self, payload: bytes, detail: str = "") -> None:
         """Send one last, small control message, even if the queue is full, and then close gracefully."""
@@ -213,15 +230,15 @@ class Tunnel:
         try:
             async with asyncio.TaskGroup() as group:
                 name = f"tunnel-{self.tunnel_id}"
-                reader = group.create_task(self._read(), name=f"{name}-reader")
-                writer = group.create_task(self._write(), name=f"{name}-writer")
-                monitor = group.create_task(self._monitor(), name=f"{name}-monitor")
-                await self._stop.wait()
-                await self._close_gracefully(reader, writer)
-                for task in (reader, writer, monitor):
+                reader_task = group.create_task(self._read(), name=f"{name}-reader")
+                writer_task = group.create_task(self._write(), name=f"{name}-writer")
+                monitor_task = group.create_task(self._monitor(), name=f"{name}-monitor")
+                await self._closing.wait()
+                await self._wait_for_peer(reader_task, writer_task)
+                for task in (reader_task, writer_task, monitor_task):
                     task.cancel()
         finally:
-            closed = self._finish()
+            closed = self._finish_close()
         return closed
 
     # --- Called by the reader and by routes ---
@@ -262,18 +279,20 @@ class Tunnel:
             self.writer.forget_blocked_route(route)
         if not closed.by_peer:
             self.writer.send_close(route.conn_id, encode_close(closed.reason, closed.detail), route)
-        # A tombstone makes the reader drop the route's late payloads without answering them.
+        # The reader remembers the id, so that it drops the route's late payloads without sending another close.
         self._reader.tombstones.add(route.conn_id, CloseReason.CHANNEL_CLOSED)
+        # If the peer closed the route, the application can still read the payloads that arrived before the close.
         self._registry.drop(self.entry, route, closed, keep_inbound=closed.by_peer, now=self.now())
 
     # --- Internals ---
 
     def _new_route(self, conn_id: int) -> Route:
+        """Create a route that is not bound yet. Its permit counts it against the registry's limit until its cleanup."""
         permit = self._registry.reserve_permit()
         limit = payload_limit(self.config.max_frame_bytes)
         return Route(conn_id, self, self.config.route, self._handlers.merge, limit, permit)
 
-    def _end(self, closed: Closed) -> None:
+    def _begin_close(self, closed: Closed) -> None:
         """Begin to end the tunnel. Only the first cause counts."""
         if self._closed is not None:
             return
@@ -281,39 +300,45 @@ class Tunnel:
         # The writer task accepts nothing more. It sends a close unless the peer closed first or is lost.
         notify_peer = not closed.by_peer and closed.reason is not CloseReason.PEER_LOST
         self.writer.end(closed, flush=notify_peer and closed.reason in EXPECTED_ENDS, notify_peer=notify_peer)
-        self._stop.set()
-        self._connected.set()
+        self._closing.set()
+        self._connected_or_closing.set()
 
     async def _read(self) -> None:
-        self._reader.on_first_frame = self._connected.set
+        """Run the reader, and close the tunnel for the reason that stops it."""
+        self._reader.on_first_frame = self._connected_or_closing.set
         try:
-            self._end(await self._reader.run())
+            closed = await self._reader.run()
+            self._begin_close(closed)
         except CorruptFrameError as error:
-            self._end(Closed(CloseReason.CORRUPT, str(error)))
+            self._begin_close(Closed(CloseReason.CORRUPT, str(error)))
         except ProtocolError as error:
-            self._end(Closed(CloseReason.PROTOCOL, str(error)))
+            self._begin_close(Closed(CloseReason.PROTOCOL, str(error)))
         except CarrierLostError as error:
-            self._end(Closed(CloseReason.PEER_LOST, str(error)))
+            self._begin_close(Closed(CloseReason.PEER_LOST, str(error)))
 
     async def _write(self) -> None:
+        """Run the writer task, and close the tunnel if a write fails."""
         try:
             await self.writer.run()
         except CarrierLostError as error:
             # Writes also fail after the peer closed gracefully. Give the reader time to receive its reason.
             with suppress(TimeoutError):
                 async with silence_timeout(self.config.close_timeout_s):
-                    await self._stop.wait()
-            self._end(Closed(CloseReason.PEER_LOST, str(error)))
+                    await self._closing.wait()
+            self._begin_close(Closed(CloseReason.PEER_LOST, str(error)))
 
     async def _monitor(self) -> None:
         """Periodically check the tunnel's health, drop congested routes and send pings."""
         config = self.config
         limits = self.config.health
-        now = next_ping = self.now()
+        now = self.now()
+        next_ping = now
         while True:
-            is_peer_alive = self.health.check(now, self.writer.write_started)  # It may mark the tunnel as degraded.
+            # The check also marks the tunnel as degraded if a write or a pong is slow.
+            is_peer_alive = self.health.check(now, self.writer.write_started)
             if not is_peer_alive:
-                self._end(Closed(CloseReason.PEER_LOST, f"no pong or other frame for {limits.pong_timeout_s} s"))
+                detail = f"no pong or other frame for {limits.pong_timeout_s} s"
+                self._begin_close(Closed(CloseReason.PEER_LOST, detail))
                 return
             self._drop_congested_routes(now)
             if now >= next_ping and not self.health.awaiting_pong:
@@ -331,10 +356,11 @@ class Tunnel:
             route for route in self.entry.routes.values() if route.inbound.expired(now) or route.outbound.expired(now)
         ]
         for route in expired:
-            side = "inbound" if route.inbound.expired(now) else "outbound"
-            self.end_route(route, Closed(CloseReason.RESOURCE_EXHAUSTED, f"{side} channel: congested for too long"))
+            direction = "inbound" if route.inbound.expired(now) else "outbound"
+            detail = f"{direction} channel: congested for too long"
+            self.end_route(route, Closed(CloseReason.RESOURCE_EXHAUSTED, detail))
 
-    async def _close_gracefully(self, reader: asyncio.Task[None], writer: asyncio.Task[None]) -> None:
+    async def _wait_for_peer(self, reader_task: asyncio.Task[None], writer_task: asyncio.Task[None]) -> None:
         """Wait until the peer ends the stream. Leaving earlier could discard the last payloads and the close.
 
         There is no wait for a lost peer. After a failure, the accepting end waits only until its own close is written.
@@ -345,22 +371,22 @@ class Tunnel:
             return
         try:
             async with silence_timeout(self.config.close_timeout_s):
-                await asyncio.wait({writer})
+                await asyncio.wait({writer_task})
                 if self.side is Side.ACCEPTING and closed.reason not in EXPECTED_ENDS:
-                    return  # A peer that sent invalid frames must not hold on to a handler.
-                await asyncio.wait({reader})
+                    return  # A peer that sent invalid frames must not keep the server's gRPC call open.
+                await asyncio.wait({reader_task})
                 # The reader stops at the peer's close or at an invalid frame. Discard the rest of the stream.
                 while await self._carrier.read() is not None:
                     pass
         except (TimeoutError, CarrierLostError):
             return
 
-    def _finish(self) -> Closed:
+    def _finish_close(self) -> Closed:
         """Release the stream, end all routes and tell the application. This runs even if `run` is cancelled."""
         if self._closed is None:
-            # A server cancels a handler when its stream breaks, possibly before a read has shown that.
+            # A gRPC server cancels a call's task when its stream breaks, possibly before a read has shown that.
             reason = CloseReason.PEER_LOST if self.side is Side.ACCEPTING else CloseReason.SHUTDOWN
-            self._end(Closed(reason, "the tunnel's task was cancelled"))
+            self._begin_close(Closed(reason, "the tunnel's task was cancelled"))
         closed = self._closed
         assert closed is not None
         self._carrier.cancel()

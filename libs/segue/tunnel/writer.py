@@ -1,7 +1,12 @@
 """The writer task of a tunnel and its bounded send queue, which settings and errors also call the command channel.
 
-Senders enqueue payloads without waiting. Each has the `conn_id` of its route, or `CONTROL` for the tunnel itself. The
-task packs as many queued payloads and closes as fit into one data frame, so batches grow with load.
+A payload is one message of a route, and a close is the message that ends a route. An `Item` is either of them together
+with the route's id, `conn_id`. The id `CONTROL` stands for the tunnel itself.
+
+Senders enqueue items without waiting. The task packs as many as fit into one data frame, so frames grow with load. If
+route 7 sends twice and closes, and route 9 sends once, during the previous write, the next frame is:
+
+    DATA   seq 42   items [(7, b"a"), (7, b"b"), (9, b"x")]   closes [(7, <reason>)]
 
 Data frames wait for the send window, which limits the frames that the peer has not acknowledged. Pongs, pings and
 acknowledgements do not wait, and go first.
@@ -52,6 +57,14 @@ class _QueuedClose(NamedTuple):
     payload: bytes
 
 
+class _Ending(NamedTuple):
+    """Why the tunnel is ending, and what must still be sent."""
+
+    closed: Closed
+    flush: bool  # Whether to send the payloads and closes that are waiting.
+    notify_peer: bool  # Whether to send the tunnel's own close last.
+
+
 class WriterTask:
     """Batches the outgoing messages of one tunnel into frames and writes them to the carrier."""
 
@@ -65,9 +78,9 @@ class WriterTask:
         self._health = health
         self._clock = clock
         # The future that `run` awaits while there is nothing to send.
-        self._idle: asyncio.Future[None] | None = None
-        self._data: deque[Item] = deque()  # The send queue, as pairs of conn_id and payload.
-        self._data_bytes = 0
+        self._wakeup: asyncio.Future[None] | None = None
+        self._queue: deque[Item] = deque()  # The send queue, as pairs of conn_id and payload.
+        self._queue_bytes = 0
         # Running totals of payloads. A close is sent once all payloads enqueued before it are dequeued.
         self._enqueued = 0
         self._dequeued = 0
@@ -76,14 +89,10 @@ class WriterTask:
         # The space that is left in the frame that is being built.
         self._free_bytes = 0
         self._free_items = 0
-        # The nonces of the pongs and the ping to send, and the source of the number to acknowledge if that is due.
-        self._pongs: deque[bytes] = deque()
-        self._ping: bytes | None = None
-        self._ack: Callable[[], int] | None = None
-        # These three are set by `end`.
-        self._ending: Closed | None = None
-        self._flush = False
-        self._notify_peer = False
+        self._pongs: deque[bytes] = deque()  # The nonces of the peer's pings that are still to be answered.
+        self._ping: bytes | None = None  # The nonce of a ping that is due.
+        self._take_ack_seq: Callable[[], int] | None = None  # Set while an acknowledgement is due.
+        self._ending: _Ending | None = None  # Set by `end`.
         self.window = SendWindow(config.window_frames, config.window_bytes)
         # The start time of the write in progress, or None.
         self.write_started: float | None = None
@@ -91,27 +100,27 @@ class WriterTask:
     @property
     def waiting_items(self) -> int:
         """The number of payloads in the send queue."""
-        return len(self._data)
+        return len(self._queue)
 
     def try_send(self, conn_id: int, payload: bytes) -> None:
         """Enqueue a payload. Raises ChannelFullError, PayloadTooLargeError or TunnelClosedError."""
         config = self._config
-        data = self._data
+        queue = self._queue
         size = len(payload)
         if size > self._max_payload:
             raise PayloadTooLargeError(size, self._max_payload)
         if self._ending is not None:
-            raise TunnelClosedError(self._ending)
-        is_full = len(data) >= config.command_items or self._data_bytes + size > config.command_bytes
+            raise TunnelClosedError(self._ending.closed)
+        is_full = len(queue) >= config.command_items or self._queue_bytes + size > config.command_bytes
         if is_full or self._blocked_routes:  # A new payload must not overtake those in the routes' buffers.
             self._counters.dropped["channel_full"] += 1
             self._health.mark(Degraded.CHANNEL_FULL)
-            raise ChannelFullError(len(data), self._data_bytes)
+            raise ChannelFullError(len(queue), self._queue_bytes)
         # `_append` is inlined because this runs for every payload.
-        data.append((conn_id, payload))
-        self._data_bytes += size
+        queue.append((conn_id, payload))
+        self._queue_bytes += size
         self._enqueued += 1
-        if self._idle is not None:
+        if self._wakeup is not None:
             self._wake()
 
     def send_beyond_limit(self, conn_id: int, payload: bytes) -> None:
@@ -125,7 +134,7 @@ class WriterTask:
         self._wake()
 
     def send_close(self, conn_id: int, payload: bytes, route: BlockedRoute | None = None) -> None:
-        """Queue a close behind the route's data. The caller limits the number of closes.
+        """Queue a close behind the route's payloads. Closes do not count against the queue's limit.
 
         If `route` is blocked, its whole buffer first moves to the send queue, even beyond the queue's limit.
         """
@@ -144,12 +153,12 @@ class WriterTask:
 
     @property
     def waiting_closes(self) -> int:
-        """The number of queued closes."""
+        """The number of queued closes. The reader stops answering unknown route ids while there are too many."""
         return len(self._closes)
 
-    def ack(self, take: Callable[[], int]) -> None:
-        """Queue an acknowledgement. `take` is called at send time, so that the latest number is used."""
-        self._ack = take
+    def ack(self, take_seq: Callable[[], int]) -> None:
+        """Queue an acknowledgement for the peer. `take_seq` is called at send time, for the latest sequence number."""
+        self._take_ack_seq = take_seq
         self._wake()
 
     def on_ack(self, seq: int) -> None:
@@ -172,42 +181,41 @@ class WriterTask:
     def end(self, closed: Closed, *, flush: bool, notify_peer: bool) -> None:
         """Stop accepting payloads. `run` sends the queue if `flush`, then a close if `notify_peer`, and returns."""
         if self._ending is None:
-            self._ending = closed
-            self._flush = flush
-            self._notify_peer = notify_peer
+            self._ending = _Ending(closed, flush, notify_peer)
             self._wake()
 
     async def run(self) -> None:
         """Write frames until `end` is called. Raises CarrierLostError if the stream breaks."""
         while True:
-            batch = self._next_frame()
-            if batch is not None:
-                await self._write(*batch)
+            frame = self._take_frame()
+            if frame is not None:
+                kind, items, closes = frame
+                await self._write(kind, items, closes)
             elif self._ending is not None:
-                if self._notify_peer:
-                    payload = encode_close(self._ending.reason, self._ending.detail)
+                if self._ending.notify_peer:
+                    payload = encode_close(self._ending.closed.reason, self._ending.closed.detail)
                     await self._write(_DATA, items=[], closes=[(CONTROL, payload)])
                 await self._carrier.finish()
                 return
             else:
                 # A plain future is much cheaper to await than an `asyncio.Event`.
-                self._idle = asyncio.get_running_loop().create_future()
+                self._wakeup = asyncio.get_running_loop().create_future()
                 try:
-                    await self._idle
+                    await self._wakeup
                 finally:
-                    self._idle = None
+                    self._wakeup = None
 
     async def _write(self, kind: FrameKind, items: list[Item], closes: list[Item]) -> None:
         window = self.window
-        seq = window.take()
+        seq = window.allocate_seq()
         data = encode(kind, seq, items, closes)
         if kind is _DATA:
-            window.hold(seq, len(data))
+            window.add_unacked(seq, len(data))
         self.write_started = self._clock()
         await self._carrier.write(data)
         self.write_started = None
 
-    def _next_frame(self) -> tuple[FrameKind, list[Item], list[Item]] | None:
+    def _take_frame(self) -> tuple[FrameKind, list[Item], list[Item]] | None:
         """Dequeue the most urgent frame as its kind, items and closes, or return None if nothing can be sent now."""
         if self._pongs:
             return FrameKind.PONG, [(CONTROL, self._pongs.popleft())], []
@@ -215,13 +223,13 @@ class WriterTask:
             nonce = self._ping
             self._ping = None
             return FrameKind.PING, [(CONTROL, nonce)], []
-        if self._ack is not None:
-            take = self._ack
-            self._ack = None
-            return FrameKind.ACK, [(CONTROL, encode_u64(take()))], []
+        if self._take_ack_seq is not None:
+            take_seq = self._take_ack_seq
+            self._take_ack_seq = None
+            return FrameKind.ACK, [(CONTROL, encode_u64(take_seq()))], []
         # The final flush ignores the window, or a busy peer would miss the close and take the end for a crash.
-        may_send_data = self.window.has_capacity() if self._ending is None else self._flush
-        has_data = self._data or self._blocked_routes or self._closes
+        may_send_data = self.window.has_capacity() if self._ending is None else self._ending.flush
+        has_data = self._queue or self._blocked_routes or self._closes
         if not (may_send_data and has_data):
             return None
 
@@ -229,13 +237,13 @@ class WriterTask:
         closes: list[Item] = []
         self._free_bytes = self._config.max_frame_bytes - FRAME_OVERHEAD
         self._free_items = self._config.max_items
-        self._take_closes(closes)  # Those left over from a full frame go first, so that data cannot starve them.
-        self._take_data(items)
-        self._take_closes(closes)  # Those that were waiting for the payloads just taken.
+        self._move_closes_to(closes)  # Closes left over from a full frame go first, so that data cannot starve them.
+        self._move_payloads_to(items)
+        self._move_closes_to(closes)  # These closes were waiting for the payloads that have just been moved.
         return _DATA, items, closes
 
-    def _reserve(self, size: int, count: int = 1) -> bool:
-        """Reserve space in the next frame for `count` payloads of `size` bytes in all, and return whether they fit."""
+    def _try_use_space(self, size: int, count: int = 1) -> bool:
+        """Use the frame's space for `count` items of `size` bytes in all, or return False if they do not fit."""
         size += count * ITEM_OVERHEAD
         if size > self._free_bytes or count > self._free_items:
             return False
@@ -243,40 +251,40 @@ class WriterTask:
         self._free_items -= count
         return True
 
-    def _take_closes(self, taken: list[Item]) -> None:
+    def _move_closes_to(self, taken: list[Item]) -> None:
         """Append to `taken` the closes that fit and whose earlier payloads have all been dequeued."""
         closes = self._closes
         while closes:
             close = closes[0]
-            if close.after_payloads > self._dequeued or not self._reserve(len(close.payload)):
+            if close.after_payloads > self._dequeued or not self._try_use_space(len(close.payload)):
                 return
             closes.popleft()
             taken.append((close.conn_id, close.payload))
 
-    def _take_data(self, taken: list[Item]) -> None:
-        """Fill the empty list `taken` with the payloads that fit: those in the queue, and then the blocked routes'."""
-        data = self._data
-        if self._reserve(self._data_bytes, len(data)):  # Usually the whole queue fits.
-            taken += data
-            data.clear()
-            self._data_bytes = 0
-        while data:
-            _, payload = data[0]
-            if not self._reserve(len(payload)):
+    def _move_payloads_to(self, taken: list[Item]) -> None:
+        """Fill the empty list `taken` with the payloads that fit, from the queue and then from blocked routes."""
+        queue = self._queue
+        if self._try_use_space(self._queue_bytes, len(queue)):  # Usually the whole queue fits.
+            taken += queue
+            queue.clear()
+            self._queue_bytes = 0
+        while queue:
+            _, payload = queue[0]
+            if not self._try_use_space(len(payload)):
                 break
-            self._data_bytes -= len(payload)
-            taken.append(data.popleft())
+            self._queue_bytes -= len(payload)
+            taken.append(queue.popleft())
         self._dequeued += len(taken)
 
         # A route's buffer is newer than its payloads in the queue, so it may be sent only after them.
-        if self._blocked_routes and not data:
-            self._take_from_blocked_routes(taken)
+        if self._blocked_routes and not queue:
+            self._move_blocked_payloads_to(taken)
 
-    def _take_from_blocked_routes(self, taken: list[Item]) -> None:
+    def _move_blocked_payloads_to(self, taken: list[Item]) -> None:
         routes = self._blocked_routes
         while routes:
             route = next(iter(routes))
-            if not self._reserve(route.outbound.peek_size()):
+            if not self._try_use_space(route.outbound.peek_size()):
                 return
             taken.append((route.conn_id, route.outbound.take()))
             # Moving the route to the back gives round robin.
@@ -285,13 +293,13 @@ class WriterTask:
                 routes[route] = None
 
     def _wake(self) -> None:
-        idle = self._idle
-        self._idle = None
-        if idle is not None and not idle.done():
-            idle.set_result(None)
+        wakeup = self._wakeup
+        self._wakeup = None
+        if wakeup is not None and not wakeup.done():
+            wakeup.set_result(None)
 
     def _append(self, conn_id: int, payload: bytes) -> None:
-        self._data.append((conn_id, payload))
-        self._data_bytes += len(payload)
+        self._queue.append((conn_id, payload))
+        self._queue_bytes += len(payload)
         self._enqueued += 1
         self._wake()

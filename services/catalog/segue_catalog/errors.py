@@ -2,6 +2,9 @@
 
 A class name determines the `ErrorInfo` reason: `MissingParentError` is sent as `MISSING_PARENT`. Workers act on these
 reasons, so the names are part of the API.
+
+Each class sets the gRPC status `code`. Besides its message, an error carries a `remedy` that says what to do. It may
+also carry `values` for the client's code to read, and `retry_after_s`.
 """
 
 from __future__ import annotations
@@ -9,6 +12,8 @@ from __future__ import annotations
 import grpc
 
 from segue.service.errors import ServiceError
+
+# Any call
 
 
 class InvalidRequestError(ServiceError):
@@ -21,6 +26,50 @@ class InvalidRequestError(ServiceError):
         if len(text) > 120:
             text = f"{text[:117]}..."
         super().__init__(f"{field} is {text}", remedy=expected, values={"field": field})
+
+
+class ContendedError(ServiceError):
+    """Every attempt at a transaction conflicted with a concurrent write."""
+
+    code = grpc.StatusCode.ABORTED
+
+    def __init__(self, operation: str, attempts: int) -> None:
+        super().__init__(
+            f"{operation} conflicted with concurrent writes {attempts} times",
+            remedy="retry the call",
+            retry_after_s=0.2,
+        )
+
+
+class CatalogUnavailableError(ServiceError):
+    """The catalog is stopping or a dependency is unavailable. A write may or may not have been committed."""
+
+    code = grpc.StatusCode.UNAVAILABLE
+
+    def __init__(self, reason: str, retry_after_s: float) -> None:
+        super().__init__(reason, remedy="retry later; every call is safe to repeat", retry_after_s=retry_after_s)
+
+
+class CatalogFullError(ServiceError):
+    """etcd has reached its space quota, and rejects writes until an operator frees space."""
+
+    code = grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    def __init__(self, reason: str) -> None:
+        remedy = "delete keys or raise its quota, then compact, defragment and disarm it (runbook: SegueEtcdFilling)"
+        super().__init__(reason, remedy=remedy, retry_after_s=30.0)
+
+
+class CatalogBrokenError(ServiceError):
+    """etcd or the object store rejects the catalog's requests, and retrying will not help."""
+
+    code = grpc.StatusCode.INTERNAL
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason, remedy="check the catalog's log and configuration")
+
+
+# Workers, models and bundles
 
 
 class UnknownNameError(ServiceError):
@@ -76,6 +125,18 @@ class NotRegisteredError(ServiceError):
         super().__init__(
             f"worker {worker} epoch {epoch} is not registered: {cause}", remedy="call Register again with this epoch"
         )
+
+
+class UnknownBundleError(ServiceError):
+    """The bucket has no intact bundle with this digest."""
+
+    code = grpc.StatusCode.NOT_FOUND
+
+    def __init__(self, digest: str) -> None:
+        super().__init__(f"bundle {digest} is not in the bucket", remedy="start a worker of the model to publish it")
+
+
+# Publishing chunks. A receipt is a worker's statement of the key, size and content id of an uploaded object.
 
 
 class NotDurableError(ServiceError):
@@ -143,40 +204,8 @@ class ChunkConflictError(ServiceError):
         )
 
 
-class ContendedError(ServiceError):
-    """Every attempt at a transaction conflicted with a concurrent write."""
-
-    code = grpc.StatusCode.ABORTED
-
-    def __init__(self, operation: str, attempts: int) -> None:
-        super().__init__(
-            f"{operation} conflicted with concurrent writes {attempts} times",
-            remedy="retry the call",
-            retry_after_s=0.2,
-        )
-
-
-class CatalogUnavailableError(ServiceError):
-    """The catalog is stopping or a dependency is unavailable. A write may or may not have been committed."""
-
-    code = grpc.StatusCode.UNAVAILABLE
-
-    def __init__(self, reason: str, retry_after_s: float) -> None:
-        super().__init__(reason, remedy="retry later; every call is safe to repeat", retry_after_s=retry_after_s)
-
-
-class CatalogFullError(ServiceError):
-    """etcd has reached its space quota."""
-
-    code = grpc.StatusCode.RESOURCE_EXHAUSTED
-
-    def __init__(self, reason: str) -> None:
-        remedy = "delete keys or raise its quota, then compact, defragment and disarm it (runbook: SegueEtcdFilling)"
-        super().__init__(reason, remedy=remedy, retry_after_s=30.0)
-
-
 class CacheFullError(ServiceError):
-    """The catalog takes no more chunks for now. Workers wait, and upload nothing meanwhile."""
+    """The catalog refuses new chunks for now, although etcd may still accept writes. Workers delay their uploads."""
 
     code = grpc.StatusCode.RESOURCE_EXHAUSTED
 
@@ -184,13 +213,7 @@ class CacheFullError(ServiceError):
         super().__init__(f"the catalog takes no more chunks, because {cause}", remedy=remedy, retry_after_s=1.0)
 
 
-class CatalogBrokenError(ServiceError):
-    """etcd or the object store rejects the catalog's requests, and retrying will not help."""
-
-    code = grpc.StatusCode.INTERNAL
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(reason, remedy="check the catalog's log and configuration")
+# Maintenance and routing decisions
 
 
 class BucketNotOwnedError(ServiceError):
@@ -217,8 +240,11 @@ class UnknownDecisionError(ServiceError):
         )
 
 
+# Stored responses and background responses
+
+
 class UnknownResponseError(ServiceError):
-    """The owner has no stored response with this id."""
+    """The tenant has no stored response with this id."""
 
     code = grpc.StatusCode.NOT_FOUND
 
@@ -229,7 +255,7 @@ class UnknownResponseError(ServiceError):
 
 
 class QuotaExceededError(ServiceError):
-    """The owner's stored responses have reached its quota."""
+    """The tenant's stored responses have reached its quota."""
 
     code = grpc.StatusCode.RESOURCE_EXHAUSTED
 
@@ -252,18 +278,9 @@ class BackgroundLeaseLostError(ServiceError):
 
 
 class BackgroundConflictError(ServiceError):
-    """Another call changed a background response's record or journal first."""
+    """Another call changed a background response's record in etcd, or its stored tokens, first."""
 
     code = grpc.StatusCode.ABORTED
 
     def __init__(self) -> None:
         super().__init__("a background response was changed during the call", remedy="call again")
-
-
-class UnknownBundleError(ServiceError):
-    """The bucket has no intact bundle with this digest."""
-
-    code = grpc.StatusCode.NOT_FOUND
-
-    def __init__(self, digest: str) -> None:
-        super().__init__(f"bundle {digest} is not in the bucket", remedy="start a worker of the model to publish it")

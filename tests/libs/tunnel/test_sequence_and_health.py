@@ -43,8 +43,8 @@ def test_window_counts_unacknowledged_frames(steps: list[tuple[bool, int]]) -> N
     last_sent = 0
     for is_send, number in steps:
         if is_send:
-            seq = last_sent = window.take()
-            window.hold(seq, number)
+            seq = last_sent = window.allocate_seq()
+            window.add_unacked(seq, number)
             unacked.append((seq, number))
         else:
             seq = min(number, last_sent)
@@ -60,7 +60,7 @@ def test_window_counts_unacknowledged_frames(steps: list[tuple[bool, int]]) -> N
 
 def test_acknowledging_an_unsent_frame_is_an_error() -> None:
     window = SendWindow(max_frames=8, max_bytes=500)
-    window.take()
+    window.allocate_seq()
     with pytest.raises(ProtocolError):
         window.on_ack(2)
 

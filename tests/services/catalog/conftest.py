@@ -26,7 +26,7 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, size in (
         ("chunks.records._SCAN_PAGE_SIZE", 3),
         ("chunks.records.RECORDS_PER_TRANSACTION", 2),
-        ("chunks.publish.RECORDS_PER_TRANSACTION", 2),
+        ("chunks.publish_call.RECORDS_PER_TRANSACTION", 2),
         ("gc.removal._RECORDS_PER_STEP", 3),
         ("gc.removal._RECORDS_PER_DELETION", 4),
     ):

@@ -79,7 +79,7 @@ class Scene(MemoryCatalog):
         return sorted(int(key[-34:], 16) for key in self.objects if key.startswith(prefix) and PINS not in key)
 
     def is_empty(self) -> bool:
-        counts = self.etcd.under(self.keys.image_counts) + self.etcd.under(self.keys.response_counts)
+        counts = self.etcd.under(self.keys.image_byte_counts) + self.etcd.under(self.keys.response_byte_counts)
         return not counts and not any(key.startswith("images/") for key in self.objects)
 
 

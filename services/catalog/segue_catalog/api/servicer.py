@@ -1,4 +1,9 @@
-"""The `segue.v1.Catalog` servicer. protos/segue/v1/catalog.proto documents each method."""
+"""The `segue.v1.Catalog` servicer. protos/segue/v1/catalog.proto documents each method.
+
+Every method runs in an `rpc_scope`. That records the call's duration and status, and converts failures of etcd and the
+object store to the errors in `errors.py`. A streaming method uses `aclosing`, so that its generator is cleaned up as
+soon as the client leaves.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,10 @@ from segue_catalog.responses.store import ResponseStore
 
 @dataclass(frozen=True, kw_only=True)
 class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
-    """Forwards each call to the component that implements it."""
+    """Forwards each call to the component that implements it.
+
+    No call uses `etcd`, `keys`, `store` or `upkeep`. They are here for the server and for tests.
+    """
 
     etcd: EtcdClient
     keys: Keys
@@ -97,6 +105,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
             async with aclosing(self.endpoint_watcher.subscribe()) as maps:
                 async for endpoint_map in maps:
                     yield endpoint_map
+            # A subscription ends only at shutdown. The error makes the client subscribe again.
             raise CatalogUnavailableError("the catalog is shutting down", RETRY_AFTER_S)
 
     async def ResolveName(
@@ -113,7 +122,8 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
         self, request: registration_pb2.ListModelsRequest, context: Any
     ) -> registration_pb2.ListModelsResponse:
         with rpc_scope(self.metrics, "ListModels"):
-            return await self.models.list_models((await self.endpoint_watcher.current()).endpoints)
+            endpoint_map = await self.endpoint_watcher.current()
+            return await self.models.list_models(endpoint_map.endpoints)
 
     async def PutBundle(
         self, request_iterator: AsyncIterator[registration_pb2.PutBundleRequest], context: Any
@@ -134,8 +144,8 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     async def Lookup(self, request: chunks_pb2.LookupRequest, context: Any) -> chunks_pb2.LookupResponse:
         with rpc_scope(self.metrics, "Lookup"):
             response = await self.lookup.longest_prefix(request)
-            if request.verify_objects:
-                await self.publisher.prepare_upload(response)
+            if request.verify_objects:  # The caller is a worker that will upload the objects that have no receipt.
+                await self.publisher.remove_lost_receipts(response)
             return response
 
     async def Publish(self, request: chunks_pb2.PublishRequest, context: Any) -> chunks_pb2.PublishResponse:

@@ -42,7 +42,7 @@ async def list_chunks(records: ChunkRecords, request: chunks_pb2.ListChunksReque
                 fingerprint = record.chunk.fingerprint.hex()
                 if record.published and request.fingerprint in ("", fingerprint):
                     listed = response.chunks.add(fingerprint=fingerprint, used_ms=record.chunk.used_ms)
-                    record.describe(records.bucket, listed.chunk)  # This fills in `listed.chunk`.
+                    record.fill_message(records.bucket, listed.chunk)
                 remaining -= 1
                 if not remaining:
                     response.next_page_token = owner + record.hash

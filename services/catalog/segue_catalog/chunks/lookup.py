@@ -84,7 +84,7 @@ class PrefixLookup:
             response.parent_missing = not next(records).published  # This leaves only the tails in `records`.
         for tail, record in zip(tails_longest_first, records, strict=True):
             if self._matches(tail, record):
-                record.describe(self._records.bucket, response.tail.chunk)  # This fills in the response's tail.
+                record.fill_message(self._records.bucket, response.tail.chunk)
                 break
         return response
 
@@ -96,7 +96,7 @@ class PrefixLookup:
             for node, record in zip(nodes, records, strict=True):
                 if not self._matches(node, record):
                     return
-                record.describe(self._records.bucket, response.entries.add().chunk)
+                record.fill_message(self._records.bucket, response.entries.add().chunk)
             batch_size = _LATER_READ_CHUNKS
 
     async def _read(self, owner: str, hashes: Sequence[str], response: chunks_pb2.LookupResponse) -> Iterator[Record]:

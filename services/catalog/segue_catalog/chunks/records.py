@@ -5,8 +5,10 @@ published a prompt of two chunks, etcd has these keys. A chunk's key has raw byt
 
     cache/chunks/<7f3a...><91c4...>   tokens 0-256,   parent <root hash>, objects [full attention]
     cache/chunks/<7f3a...><0be2...>   tokens 256-512, parent 91c4...,     objects [full attention, sliding window]
-    cache/ledger/7f3a.../<random>     +2 chunks and their bytes (`budget.py`)
-    cache/rounds/7f                   empty; this is the GC version, once GC has looked at the tenant
+    cache/ledger/7f3a.../<random>     a usage delta: +2 chunks and their bytes
+    cache/rounds/7f                   the GC version, which exists once GC has looked at the tenant
+
+A transaction that changes a tenant's bytes or chunks also adds a usage delta. The tenant's usage is their sum.
 
 Deleting an object takes three steps, because etcd and the bucket cannot be changed in one transaction:
 
@@ -63,10 +65,10 @@ from segue_catalog.parallel import batched
 T = TypeVar("T")
 
 RECORDS_PER_TRANSACTION = MAX_OPERATIONS // 2 - 1
-"""Each record can need a second operation, for its tenant's usage delta or GC version."""
+"""A record can need two writes: its own, and its tenant's usage delta. The rest leaves space to bump a GC version."""
 
 _SCAN_PAGE_SIZE = 1_000
-_SCAN_FILL_PERCENT = 80  # The expected number of records in one range of a scan, relative to a page.
+_SCAN_FILL_PERCENT = 80  # A scan aims for key ranges whose records fill this much of a page.
 
 
 @dataclass(slots=True)
@@ -132,12 +134,12 @@ class Record:
         if not chunk.objects:  # Only the fields that are needed to build the objects' keys remain.
             self.chunk = chunks_pb2.StoredChunk(fingerprint=chunk.fingerprint, deleting=chunk.deleting)
 
-    def write(self) -> Put | Delete:
+    def to_operation(self) -> Put | Delete:
         """Return the etcd operation that stores this record, or deletes it if it is empty."""
         chunk = self.chunk
         return Put(self.key, encode_proto(chunk)) if chunk.objects or chunk.deleting else Delete(self.key)
 
-    def describe(self, bucket: str, message: chunks_pb2.Chunk) -> None:
+    def fill_message(self, bucket: str, message: chunks_pb2.Chunk) -> None:
         """Fill in `message`, which is the form in which clients get a published chunk."""
         chunk = self.chunk
         message.hash = self.hash
@@ -184,7 +186,12 @@ def remove_objects(objects: Sequence[chunks_pb2.StoredObject], unwanted: Sequenc
 
 
 class ChunkRecords:
-    """Reads and writes the records of the chunks in `bucket`, and keeps `usage_counter` and `budget` in step."""
+    """Reads and writes the records of the chunks in `bucket`.
+
+    Attributes:
+        usage_counter: The usage deltas in etcd. `commit` adds to them.
+        budget: This process's estimate of all tenants' usage, and the limit on it. `commit` updates the estimate.
+    """
 
     def __init__(self, etcd: EtcdClient, keys: Keys, bucket: str, budget: Budget) -> None:
         self.etcd = etcd
@@ -194,7 +201,11 @@ class ChunkRecords:
         self.usage_counter = UsageCounter(etcd, keys)
 
     async def read(self, keys: Sequence[bytes]) -> list[Record]:
-        """Return one record for each etcd key. A key may be cut off after the first 8 bytes of the chunk's hash."""
+        """Return one record for each etcd key. The record of a missing key is empty.
+
+        A key may be cut off after the first 8 bytes of the chunk's hash, because GC keeps only those in memory. The
+        result is then the first record that matches, with its full key.
+        """
         result = await self.etcd.read([GetPrefix(key) for key in keys])
         return [Record.decode(key, kvs[0] if kvs else None) for key, kvs in zip(keys, result.reads, strict=True)]
 
@@ -214,6 +225,7 @@ class ChunkRecords:
         end = end or prefix_end(prefix)
         stops = [bound for bound in bounds if bound < end] + [end]
 
+        # `start` only moves forward, so the ranges that end before it are skipped.
         for stop in stops:
             while start < stop:
                 (page,) = (await self.etcd.read([GetRange(start, stop, _SCAN_PAGE_SIZE)])).reads
@@ -280,14 +292,15 @@ class ChunkRecords:
 
         Args:
             records: At most `RECORDS_PER_TRANSACTION` records.
-            growth: The resulting change of usage, by owner id.
+            growth: The resulting change of usage, by owner id. It is negative for deletions.
             compare: Further conditions of the transaction.
             writes: Further writes of the transaction.
         """
         result = await self.etcd.transact(
             compare=[*(Unchanged(record.key, record.revision) for record in records), *compare],
-            success=[*(record.write() for record in records), *self.usage_counter.writes(growth), *writes],
+            success=[*(record.to_operation() for record in records), *self.usage_counter.writes(growth), *writes],
         )
         if result.succeeded:
-            self.budget.set_total(sum(growth.values(), self.budget.total))
+            new_total = sum(growth.values(), start=self.budget.total)
+            self.budget.set_total(new_total)
         return result.succeeded

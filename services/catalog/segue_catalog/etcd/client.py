@@ -6,8 +6,11 @@ Long jobs use the copy of the client that `retrying` returns, which does retry w
 
 Any client resends a request once, after a new login, if etcd rejects its auth token as stale and thus has not run it.
 
-The client uses one member at a time, and moves to another if that one cannot reach a quorum (`segue.service.failover`).
-Leases, revisions and auth tokens belong to the cluster, so they stay valid.
+The client uses one member at a time. If that member cannot reach a quorum, the `FailoverChannel` searches for another
+by probing the members with `_has_quorum`. Leases, revisions and auth tokens belong to the cluster, so they stay valid.
+
+etcd is called full when it has reached its space quota. It then rejects writes, and may reject even a transaction that
+only reads. It still answers single range requests, so `transact` falls back to those.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ SCAN_PAGE_SIZE = 250
 # On a full etcd, each read takes a request of its own. Lookups of long prompts fail rather than send hundreds.
 _MAX_SEPARATE_READS = 16
 
-# The retries together outlast the election of a new leader.
+# The delays are up to 0.1, 0.2, 0.4, 0.8, 1.6 and 2 s. Together they outlast the election of a new leader.
 _RETRIES = 6
 _RETRY_BACKOFF = Backoff(initial_s=0.1, max_s=2.0)
 
@@ -68,8 +71,8 @@ _SEARCH_BACKOFF = Backoff(initial_s=0.25, max_s=1.0)
 # With this metadata, a member without a leader refuses a call at once, and cancels a stream.
 _REQUIRE_LEADER = ("hasleader", "true")
 
-# A read without a login ends with one of these codes if the member has a quorum. etcd reports a missing user name as an
-# invalid argument.
+# The read in `_has_quorum` has no login. It ends with one of these codes if the member has a quorum. etcd reports a
+# missing user name as an invalid argument.
 _QUORUM_CODES = (grpc.StatusCode.OK, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT)
 
 # grpc's type stubs omit the value that `read()` returns at the end of a stream.
@@ -189,8 +192,7 @@ class EtcdClient:
     ) -> TxnResult:
         """Atomically run `success` if every comparison holds, and `failure` otherwise.
 
-        An etcd that has reached its quota may reject even a transaction that only reads. If such a transaction is small
-        and has no comparisons, its reads are then sent one by one, so that it still succeeds.
+        If a full etcd rejects a small transaction that has only reads and no comparisons, they are sent one by one.
 
         Raises:
             ValueError: If a list is longer than `MAX_OPERATIONS`.
@@ -228,7 +230,8 @@ class EtcdClient:
     async def scan(self, prefix: bytes, *, page_size: int = SCAN_PAGE_SIZE) -> AsyncGenerator[tuple[KeyValue, ...]]:
         """Yield the keys under `prefix` in ascending order, in non-empty pages, each read at the latest revision.
 
-        etcd's work grows with the square of the number of pages, so this suits up to some ten thousand keys.
+        For each page, etcd visits all the remaining keys, whatever the limit. Its work thus grows with the square of
+        the number of pages, so this suits up to some ten thousand keys.
         """
         start = prefix
         end = prefix_end(prefix)
@@ -238,7 +241,7 @@ class EtcdClient:
                 yield page
             if len(page) < page_size:
                 return
-            start = page[-1].key + b"\0"
+            start = page[-1].key + b"\0"  # This is the smallest key after the page.
 
     async def used_bytes(self) -> int | None:
         """Return the size of etcd's data and history, or None if etcd has raised its alarm for lack of space."""
@@ -274,7 +277,7 @@ class EtcdClient:
         await self._call("revoke lease", self._lease.LeaseRevoke, rpc.LeaseRevokeRequest(ID=lease))
 
     async def open_watch(self) -> Any:
-        """Open a raw Watch stream for `watch_prefix`. etcd cancels it if the member loses its leader."""
+        """Open a raw Watch stream that watches no keys yet. etcd cancels it if the member loses its leader."""
         metadata = (*await self._auth_metadata(), _REQUIRE_LEADER)
         return self._watch.Watch(metadata=metadata)
 
@@ -311,14 +314,14 @@ class EtcdClient:
         """Send a request. A `retrying` client repeats it with backoff while etcd is unavailable."""
         for failures in range(1, self._retries + 1):
             with suppress(EtcdUnavailableError):
-                return await self._call_once(operation, method, request)
+                return await self._call_authenticated(operation, method, request)
             await asyncio.sleep(_RETRY_BACKOFF.delay_s(failures, random.random()))  # noqa: S311 - jitter
-        return await self._call_once(operation, method, request)
+        return await self._call_authenticated(operation, method, request)
 
-    async def _call_once(self, operation: str, method: Callable[..., Any], request: Any) -> Any:
+    async def _call_authenticated(self, operation: str, method: Callable[..., Any], request: Any) -> Any:
         """Send a request and record its duration. If the auth token is stale, log in and send it a second time."""
         started = time.monotonic()
-        answered = True
+        etcd_responded = True
         try:
             try:
                 return await method(request, timeout=self.timeout_s, metadata=await self._auth_metadata())
@@ -329,14 +332,14 @@ class EtcdClient:
             return await method(request, timeout=self.timeout_s, metadata=await self._auth_metadata())
         except grpc.aio.AioRpcError as error:
             failure = from_rpc_error(error, self.endpoint)
-            answered = not isinstance(failure, EtcdUnavailableError)
+            etcd_responded = not isinstance(failure, EtcdUnavailableError)
             raise failure from None
         except EtcdUnavailableError:
-            answered = False
+            etcd_responded = False
             raise
         finally:
             if self._observe is not None:
-                self._observe(operation, time.monotonic() - started, answered)
+                self._observe(operation, time.monotonic() - started, etcd_responded)
 
     async def _auth_metadata(self) -> tuple[tuple[str, str], ...]:
         if self._login is None:

@@ -1,13 +1,16 @@
 """Store and query the routers' routing decisions for `segue decisions`.
 
-Each batch is an immutable object, `decisions/<day>/<batch>`, with a zlib-compressed `AppendDecisionsRequest`. The batch
-name consists of its last timestamp and a content hash, so names sort by time and a retry writes the same object.
+Each batch is an immutable object with a zlib-compressed `AppendDecisionsRequest`. Its key has the day since 1970, the
+Unix time in ms of its last record, and a content hash. Keys thus sort by time, and a retry writes the same object:
 
-After the object, a `BatchSummary` is written to the index in etcd (`decision_index.py`). Queries use these entries to
-skip the batches that cannot match. An entry has the batch's time range, its number of records, and its tags. A term is
-a filter such as `model=qwen`, a tag is a 4-byte hash of a term, and a batch has the tags of all terms that it matches.
+    decisions/00020254/01750000000000-9f2c...
 
-An append first frees space by deleting the oldest batches, so the limits hold without garbage collection.
+After the object, a `BatchSummary` is written under the same key to the index in etcd. Queries use the summaries to skip
+the batches that cannot match. A summary has the batch's time range, its number of records, and its tags. A term is a
+filter such as `model=qwen`, a tag is a 4-byte hash of a term, and a batch has the tags of all terms that it matches.
+
+There are two limits, which form one `Size`: the bytes of the index in etcd, and those of the batches in the bucket. An
+append first frees space by deleting the oldest batches, so the limits hold without garbage collection.
 """
 
 from __future__ import annotations
@@ -33,15 +36,16 @@ from segue_catalog.parallel import gather
 log = get_logger(__name__)
 
 DECISIONS_PREFIX = "decisions/"
-MAX_RECORDS = 1_000
+MAX_RECORDS = 1_000  # In one batch.
 DEFAULT_PAGE_SIZE = 100
 _MAX_PAGE_SIZE = 250  # The event loop copies and serializes a page in one step.
-_BATCHES_PER_PAGE = 32
+_BATCHES_PER_PAGE = 32  # The most batches that one ListDecisions call reads from the bucket.
 _SUMMARIES_PER_READ = 1_000
 _TIMESTAMP_DIGITS = 14
 _MAX_INDEX_BYTES = 16 << 20  # GetDecision reads the whole index.
-_ETCD_QUOTA_SHARE = 1 / 64
-_SHARE_AFTER_EVICTION = 0.99  # Freeing more than one append needs lets batches be deleted together.
+_ETCD_QUOTA_SHARE = 1 / 64  # The index also takes at most this fraction of etcd's quota.
+# An eviction frees space down to this fraction of the limits, so that not every append has to delete a batch.
+_SHARE_AFTER_EVICTION = 0.99
 
 
 class DecisionLog:
@@ -68,9 +72,11 @@ class DecisionLog:
         self._store = store
         self._now_ms = now_ms
         self._index = DecisionIndex(etcd, keys)
-        self._limit = Size(min(_MAX_INDEX_BYTES, int(etcd_quota_bytes * _ETCD_QUOTA_SHARE)), max_object_bytes)
+        max_index_bytes = min(_MAX_INDEX_BYTES, int(etcd_quota_bytes * _ETCD_QUOTA_SHARE))
+        self._limit = Size(index_bytes=max_index_bytes, object_bytes=max_object_bytes)
         self._index_lock = asyncio.Lock()  # Concurrent changes of the index would only conflict.
-        # Each further thread that runs Python code would make the event loop wait longer for the GIL.
+        # Batches are encoded and decoded in a thread, one at a time. More threads would make the event loop wait longer
+        # for the GIL.
         self._codec_lock = asyncio.Lock()
 
     async def append(self, records: Sequence[decisions_pb2.DecisionRecord]) -> decisions_pb2.AppendDecisionsResponse:
@@ -103,8 +109,8 @@ class DecisionLog:
                 return
 
             evicted = []
-            for entry in await self._index.oldest(prefix_end(self._keys.decisions)):
-                if total.exceeds(self._limit, _SHARE_AFTER_EVICTION):
+            for entry in await self._index.oldest(end=prefix_end(self._keys.decisions)):
+                if total.exceeds(self._limit, share=_SHARE_AFTER_EVICTION):
                     total = total.minus(BatchSummary.decode(entry.value).size)
                     evicted.append(entry)
             if not evicted:
@@ -113,12 +119,7 @@ class DecisionLog:
             try:
                 await self._store.remove_many([batch_object_key(self._keys, entry.key) for entry in evicted])
             except StoreError as error:
-                # If the store deletes nothing, the append must fail, or the batches would grow without limit. The
-                # append continues if the store has refused only some objects. It also continues if the store has
-                # refused the only object in the request, because one refusal says little about other batches.
-                refused = len(error.undeleted_keys)
-                is_isolated_refusal = refused == 1 or 0 < refused < len(evicted)
-                if not is_isolated_refusal:
+                if not _is_isolated_refusal(error, requested=len(evicted)):
                     raise
                 log.warning("leaving batches of decisions to garbage collection", error=str(error))
             await self._index.remove(evicted)
@@ -126,7 +127,7 @@ class DecisionLog:
     async def list_page(self, query: decisions_pb2.ListDecisionsRequest) -> decisions_pb2.ListDecisionsResponse:
         """Return one page of matching records, newest first.
 
-        A page token has the form `<day>/<batch>:<n>` and continues in that batch after its `n` newest matches. A page
+        A page token has the form `<batch name>:<n>` and continues in that batch after its `n` newest matches. A page
         ends in one of four ways:
 
         1. It is full. The token points after its last record.
@@ -135,26 +136,13 @@ class DecisionLog:
         4. No entries are left. The token is empty.
         """
         page_size = min(query.page_size or DEFAULT_PAGE_SIZE, _MAX_PAGE_SIZE)
-        resume_batch, _, resume_offset = query.page_token.partition(":")
-        if query.page_token and not resume_offset.isdecimal():
-            raise InvalidRequestError(
-                "page_token", query.page_token, "expected next_page_token of a call with the same filters"
-            )
-
-        # Read the next summaries, newest first, and keep the batches that may have a match.
-        prefix = self._keys.decisions
-        # The range ends just after the batch of the token, so that it includes that batch and all older ones.
-        end = prefix + resume_batch.encode() + b"\0" if resume_batch else prefix_end(prefix)
-        # etcd loads the whole range in order to reverse it, so the range leaves out the batches that are too old.
-        start = self._batch_key(min(day_of(query.from_ms), day_of(self._now_ms())), query.from_ms, content_hash="")
-        may_skip_batches = bool(query.until_ms or _query_terms(query))
-        limit = _SUMMARIES_PER_READ if may_skip_batches else _BATCHES_PER_PAGE
-        (all_entries,) = (await self._etcd.read([GetRange(start, end, limit, descending=True)])).reads
-        entries = [entry for entry in all_entries if batch_may_match(BatchSummary.decode(entry.value), query)]
+        resume_batch, resume_offset = _split_page_token(query.page_token)
+        entries, may_have_more = await self._read_index(query, newest_batch=resume_batch)
+        to_search = [entry for entry in entries if batch_may_match(BatchSummary.decode(entry.value), query)]
 
         response = decisions_pb2.ListDecisionsResponse()
-        async for entry, records in self._search_lazily(entries[:_BATCHES_PER_PAGE], query, page_size):
-            batch = entry.key.removeprefix(prefix).decode()
+        async for entry, records in self._search_lazily(to_search[:_BATCHES_PER_PAGE], query, page_size):
+            batch = self._batch_name(entry)
             offset = int(resume_offset) if batch == resume_batch else 0
             newest_first = records[::-1]
             wanted = page_size - len(response.records)
@@ -164,13 +152,37 @@ class DecisionLog:
             if len(response.records) == page_size:  # Case 1.
                 return response
 
-        if len(entries) <= _BATCHES_PER_PAGE:  # Otherwise this is case 2, for which the loop has set the token.
-            if len(all_entries) == limit:  # Case 3. No batch has more than `MAX_RECORDS`, so this offset skips it.
-                last_batch = all_entries[-1].key.removeprefix(prefix).decode()
-                response.next_page_token = f"{last_batch}:{MAX_RECORDS}"
-            else:  # Case 4.
-                response.next_page_token = ""
+        if len(to_search) > _BATCHES_PER_PAGE:  # Case 2, for which the loop has set the token.
+            return response
+        if may_have_more:  # Case 3. No batch has more than `MAX_RECORDS`, so this offset skips it.
+            response.next_page_token = f"{self._batch_name(entries[-1])}:{MAX_RECORDS}"
+        else:  # Case 4.
+            response.next_page_token = ""
         return response
+
+    async def _read_index(
+        self, query: decisions_pb2.ListDecisionsRequest, newest_batch: str
+    ) -> tuple[Sequence[KeyValue], bool]:
+        """Return index entries from `newest_batch` backwards, and whether etcd may have older ones for the query.
+
+        If `newest_batch` is empty, the entries begin with the newest of all.
+        """
+        prefix = self._keys.decisions
+        # The end is exclusive, so it is the next possible key after `newest_batch`.
+        end = prefix + newest_batch.encode() + b"\0" if newest_batch else prefix_end(prefix)
+        # etcd loads the whole range in order to reverse it, so the range leaves out the batches that are too old.
+        # `append` files no batch under a later day than today, even if its records claim to be from the future.
+        first_day = min(day_of(query.from_ms), day_of(self._now_ms()))
+        start = self._batch_key(first_day, query.from_ms, content_hash="")
+
+        may_skip_batches = bool(query.until_ms or _query_terms(query))
+        limit = _SUMMARIES_PER_READ if may_skip_batches else _BATCHES_PER_PAGE
+        (entries,) = (await self._etcd.read([GetRange(start, end, limit, descending=True)])).reads
+        return entries, len(entries) == limit
+
+    def _batch_name(self, entry: KeyValue) -> str:
+        """Return the part of an index entry's key that follows `decisions/`."""
+        return entry.key.removeprefix(self._keys.decisions).decode()
 
     async def get(self, request_id: str) -> decisions_pb2.GetDecisionResponse:
         """Return all decisions of one request, oldest first.
@@ -181,7 +193,8 @@ class DecisionLog:
         if not request_id:
             raise InvalidRequestError("request_id", request_id, "expected a request id")
         query = decisions_pb2.ListDecisionsRequest(request_id=request_id)
-        (tag,) = map(_tag, _query_terms(query))
+        (term,) = _query_terms(query)
+        tag = _tag(term)
         records: list[decisions_pb2.DecisionRecord] = []
         async for entries in self._etcd.scan(self._keys.decisions, page_size=_SUMMARIES_PER_READ):
             for entry in entries:
@@ -195,18 +208,18 @@ class DecisionLog:
     async def _search_lazily(
         self, entries: Sequence[KeyValue], query: decisions_pb2.ListDecisionsRequest, page_size: int
     ) -> AsyncIterator[tuple[KeyValue, list[decisions_pb2.DecisionRecord]]]:
-        """Yield each batch with its matches. Only about a page of records is read ahead."""
-        group: list[KeyValue] = []
-        group_records = 0
+        """Yield each batch with its matches. Batches are read concurrently, about a page of records at a time."""
+        unread: list[KeyValue] = []
+        unread_records = 0
         for entry in entries:
-            group.append(entry)
-            group_records += BatchSummary.decode(entry.value).records
-            if group_records >= page_size or entry is entries[-1]:
-                matches = await gather(self._search_batch(member, query) for member in group)
-                for found in zip(group, matches, strict=True):
-                    yield found
-                group = []
-                group_records = 0
+            unread.append(entry)
+            unread_records += BatchSummary.decode(entry.value).records
+            if unread_records >= page_size or entry is entries[-1]:
+                matches = await gather(self._search_batch(batch, query) for batch in unread)
+                for batch, records in zip(unread, matches, strict=True):
+                    yield batch, records
+                unread = []
+                unread_records = 0
 
     async def _search_batch(
         self, entry: KeyValue, query: decisions_pb2.ListDecisionsRequest
@@ -219,6 +232,14 @@ class DecisionLog:
             return []
         async with self._codec_lock:
             return await asyncio.to_thread(_decode_matches, body, query)
+
+
+def _split_page_token(token: str) -> tuple[str, str]:
+    """Return a page token's batch name and the digits of its offset. Both are empty for the first page."""
+    batch, _, offset = token.partition(":")
+    if token and not offset.isdecimal():
+        raise InvalidRequestError("page_token", token, "expected next_page_token of a call with the same filters")
+    return batch, offset
 
 
 def encode_batch(records: Sequence[decisions_pb2.DecisionRecord]) -> tuple[bytes, BatchSummary]:
@@ -254,6 +275,7 @@ def batch_may_match(summary: BatchSummary, query: decisions_pb2.ListDecisionsReq
         return False
     if query.until_ms and summary.first_ms >= query.until_ms:
         return False
+    # `tags` is one byte string. A match that straddles two tags only costs a needless read.
     return all(_tag(term) in summary.tags for term in _query_terms(query))
 
 
@@ -275,6 +297,17 @@ def batch_object_key(keys: Keys, index_key: bytes) -> str:
 def sortable_day(day: int) -> str:
     """Pad a day number with zeros, so that keys sort by day."""
     return f"{day:08d}"
+
+
+def _is_isolated_refusal(error: StoreError, requested: int) -> bool:
+    """Return whether a failed deletion of `requested` batches is specific to some objects, so that an append can go on.
+
+    If the store deletes nothing at all, appends must fail, or the batches would grow without limit.
+    """
+    refused = len(error.undeleted_keys)
+    if refused == 1:  # Even if it was the only object in the request, one refusal says little about other batches.
+        return True
+    return 0 < refused < requested
 
 
 def _check_record(record: decisions_pb2.DecisionRecord) -> None:

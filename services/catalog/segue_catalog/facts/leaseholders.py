@@ -1,24 +1,36 @@
 """Record which ingress runs each background response (docs/decisions/0009-background-responses.md).
 
-An ingress runs background responses under an etcd lease, and is then their leaseholder. Each lease has a random id,
-called `holder` in the code and the protos. `responses/background.py` changes these keys on the ingress's behalf:
+A background response keeps running without a connected client. An ingress runs such responses under an etcd lease, and
+is then their leaseholder. Each lease has a random id, called `holder` in the code and the protos. The keys are:
 
     background/leases/<holder>          exists for as long as the lease does
-    background/journals/<holder>        the pointer: the object key of the journal, which has the recent tokens
+    background/journals/<holder>        the pointer: the object key of the leaseholder's journal
     background/held/<holder>/<id>       the record of a running response, found by its leaseholder
     background/responses/<owner>/<id>   the same record, found by its response; both copies change together
 
 A journal is an object in the bucket with the recent tokens of all responses of one leaseholder. It is never changed.
 Instead, a new journal is uploaded and then committed, which means that the pointer is changed to name it.
 
-The pointer and the records outlive the lease, so that another ingress can claim (take over) the responses.
+The catalog calls these methods on an ingress's behalf:
 
-Deleting a response replaces its record with a tombstone, an empty value under the last key. The tombstone hides the
-response if a late write of its result brings the deleted object back.
+1. `grant` creates the leaseholder. `renew` keeps its lease alive, and `release` ends it.
+2. `add` records a response when it starts.
+3. `read` and then `commit` switch to a new journal, several times a second.
+4. `remove_finished` removes the record when the response's result is stored.
+
+The pointer and the records outlive the lease, so that another ingress can claim (take over) the responses:
+
+1. Its `read` reports the pointer, and `read_expired` gets the records.
+2. Its `commit` moves the records to itself. If their journal is lost, `remove_lost` removes them instead.
+3. `remove_pointer` removes the pointer once no records are left.
+
+When a client deletes a response, `mark_deleted` writes a tombstone: an empty value under `background/responses/`. The
+tombstone hides the response if a late write of its result brings the deleted object back.
 """
 
 from __future__ import annotations
 
+import enum
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
@@ -49,7 +61,7 @@ MAX_CLAIMS = (MAX_OPERATIONS - 1) // 3
 """The most responses that one commit can claim. Each takes three writes, and the pointer takes one."""
 
 _HOLDER_BYTES = 16
-_MAX_ATTEMPTS = 8
+_MAX_TRIES = 8  # For a write that keeps conflicting with other writes.
 _TOMBSTONE_TTL_S = 3 * 3_600
 
 
@@ -66,7 +78,7 @@ class LeaseholderState:
 
     Attributes:
         pointer: The etcd key whose value is `journal_key`.
-        records: The stored records, in the order of `responses`.
+        records: The keys and values under `background/held/<holder>/`.
     """
 
     pointer: KeyValue
@@ -83,6 +95,7 @@ class LeaseholderState:
 
     @property
     def responses(self) -> list[RunningResponse]:
+        """The parsed `records`. Each access returns new messages."""
         return [RunningResponse.FromString(stored.value) for stored in self.records]
 
 
@@ -102,6 +115,13 @@ class Located:
         return response in self.journal_keys
 
 
+class NotRunning(enum.Enum):
+    """Why a response has no leaseholder."""
+
+    NO_RECORD = enum.auto()  # It has ended, or never existed.
+    DELETED = enum.auto()  # It has a tombstone.
+
+
 class Leaseholders:
     """Reads and changes the leases and records. Every method can raise `EtcdError`."""
 
@@ -113,7 +133,7 @@ class Leaseholders:
         """Create a leaseholder, and return its id and the seconds until its lease expires."""
         holder = secrets.token_hex(_HOLDER_BYTES)  # etcd's lease ids can be guessed.
         lease, ttl_s = await self._etcd.grant_lease(ttl_s)
-        writes = [Put(self._keys.holder_lease(holder), b"", lease), Put(self._keys.journal(holder), b"")]
+        writes = [Put(self._keys.holder_lease(holder), b"", lease), Put(self._keys.journal_pointer(holder), b"")]
         await self._etcd.transact(success=writes)
         return holder, ttl_s
 
@@ -142,7 +162,7 @@ class Leaseholders:
             BackgroundConflictError: If it has a record already, or was deleted.
         """
         lease_key = self._lease_key(response.holder)
-        puts = self._puts(response)
+        puts = self._record_writes(response)
         compare: list[Comparison] = [Exists(lease_key), *(Unchanged.absent(put.key) for put in puts)]
         result = await self._etcd.transact(compare=compare, success=puts, failure=[Get(lease_key)])
         if not result.succeeded:
@@ -158,7 +178,11 @@ class Leaseholders:
         keys = self._keys
         result = await self._etcd.transact(
             compare=[Exists(self._lease_key(holder))],
-            success=[GetPrefix(keys.holder_leases), GetPrefix(keys.journals), GetPrefix(keys.held_responses(holder))],
+            success=[
+                GetPrefix(keys.holder_leases),
+                GetPrefix(keys.journal_pointers),
+                GetPrefix(keys.held_responses(holder)),
+            ],
         )
         if not result.succeeded:
             raise BackgroundLeaseLostError
@@ -184,29 +208,26 @@ class Leaseholders:
         writes: list[Operation] = [Put(state.pointer.key, journal_key.encode())]
         if claimed is not None:
             compare += _unchanged(claimed.records)
-            for stored, response in zip(claimed.records, claimed.responses, strict=True):
+            for stored in claimed.records:
+                response = RunningResponse.FromString(stored.value)
                 response.holder = state.holder
-                writes += [Delete(stored.key), *self._puts(response)]
+                writes += [Delete(stored.key), *self._record_writes(response)]
         return (await self._etcd.transact(compare=compare, success=writes)).succeeded
 
-    async def drop(self, state: LeaseholderState) -> bool:
+    async def remove_lost(self, state: LeaseholderState) -> bool:
         """Remove the records in `state`, or return False if they have changed. Readers report the responses as lost."""
-        copies = [self._keys.running_response(response.owner, response.id) for response in state.responses]
-        writes = [Delete(key) for key in (*copies, *(stored.key for stored in state.records))]
+        running_keys = [self._keys.running_response(response.owner, response.id) for response in state.responses]
+        held_keys = [stored.key for stored in state.records]
+        writes = [Delete(key) for key in running_keys + held_keys]
         compare = _unchanged([state.pointer, *state.records])
         return (await self._etcd.transact(compare=compare, success=writes)).succeeded
 
-    async def retire(self, state: LeaseholderState) -> None:
+    async def remove_pointer(self, state: LeaseholderState) -> None:
         """Remove the pointer of a leaseholder that has neither a lease nor records."""
         await self._etcd.transact(success=[Delete(state.pointer.key)])
 
-    async def holder_of(self, owner: str, response_id: str, *, caller: str) -> str | None:
-        """Return a response's leaseholder. `caller` is the id of the leaseholder that is asking.
-
-        Returns:
-            - The leaseholder's id, if the response is running.
-            - "" if the response was deleted and has a tombstone.
-            - None if it has ended or never existed.
+    async def holder_of(self, owner: str, response_id: str, *, caller: str) -> str | NotRunning:
+        """Return the id of a response's leaseholder, or why it has none. `caller` is the leaseholder that is asking.
 
         Raises:
             BackgroundLeaseLostError: If the lease of `caller` has ended.
@@ -218,10 +239,12 @@ class Leaseholders:
             raise BackgroundLeaseLostError
         (found,) = result.reads
         if not found:
-            return None
-        return RunningResponse.FromString(found[0].value).holder  # A tombstone parses as an empty message.
+            return NotRunning.NO_RECORD
+        if _is_tombstone(found[0]):
+            return NotRunning.DELETED
+        return RunningResponse.FromString(found[0].value).holder
 
-    async def remove(self, holder: str, owner: str, response_id: str) -> None:
+    async def remove_finished(self, holder: str, owner: str, response_id: str) -> None:
         """Remove the record of a response that has ended, if `holder` is still its leaseholder."""
         held_key = self._keys.held_response(holder, response_id)
         running_key = self._keys.running_response(owner, response_id)
@@ -229,13 +252,14 @@ class Leaseholders:
 
     async def cancel(self, owner: str, response_id: str) -> None:
         """Ask the present or next leaseholder to cancel a response, if it is running."""
-        for _attempt in range(_MAX_ATTEMPTS):
+        for _ in range(_MAX_TRIES):
             stored = await self._etcd.get(self._keys.running_response(owner, response_id))
-            if stored is None or not stored.value:  # The response has ended, or has a tombstone.
+            if stored is None or _is_tombstone(stored):
                 return
             response = RunningResponse.FromString(stored.value)
             response.cancelled = True
-            if (await self._etcd.transact(compare=_unchanged([stored]), success=self._puts(response))).succeeded:
+            result = await self._etcd.transact(compare=_unchanged([stored]), success=self._record_writes(response))
+            if result.succeeded:
                 return
         raise BackgroundConflictError
 
@@ -250,13 +274,14 @@ class Leaseholders:
         """
         key = self._keys.running_response(owner, response_id)
         lease, _ = await self._etcd.grant_lease(_TOMBSTONE_TTL_S)
-        for _attempt in range(_MAX_ATTEMPTS):
+        for _ in range(_MAX_TRIES):
             stored = await self._etcd.get(key)
             # A key without a lease is a running response's record, or the tombstone that has replaced such a record.
-            was_running = stored is not None and not stored.lease
-            writes: list[Operation] = [Put(key, b"") if was_running else Put(key, b"", lease)]
-            holder = RunningResponse.FromString(stored.value).holder if stored else ""
-            if holder:
+            # Such a key stays without a lease.
+            has_no_lease = stored is not None and not stored.lease
+            writes: list[Operation] = [Put(key, b"") if has_no_lease else Put(key, b"", lease)]
+            if stored is not None and not _is_tombstone(stored):
+                holder = RunningResponse.FromString(stored.value).holder
                 writes.append(Delete(self._keys.held_response(holder, response_id)))
 
             if (await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=writes)).succeeded:
@@ -267,7 +292,7 @@ class Leaseholders:
         """Call `mark_deleted` for each running response of a tenant."""
         async for page in self._etcd.scan(self._keys.running_responses(owner)):
             for stored in page:
-                if stored.value:  # It is a record, and not a tombstone.
+                if not _is_tombstone(stored):
                     await self.mark_deleted(owner, last_part(stored.key))
 
     async def scan_deleted(self) -> AsyncIterator[dict[ResponseRef, KeyValue]]:
@@ -275,7 +300,7 @@ class Leaseholders:
         async for page in self._etcd.scan(self._keys.all_running_responses):
             tombstones = {}
             for stored in page:
-                if not stored.value:
+                if _is_tombstone(stored):
                     *_, owner, response_id = self._keys.split(stored.key)
                     tombstones[ResponseRef(owner, response_id)] = stored
             yield tombstones
@@ -290,32 +315,40 @@ class Leaseholders:
     async def locate(self, responses: Sequence[ResponseRef]) -> Located:
         """Find out which of the responses are running, and in which journals, and which were deleted."""
         located = Located(journal_keys={}, deleted=set())
-        await gather(self._locate(batch, located) for batch in batched(responses, MAX_OPERATIONS - 1))
+        await gather(self._locate_into(located, batch) for batch in batched(responses, MAX_OPERATIONS - 1))
         return located
 
-    async def _locate(self, responses: Sequence[ResponseRef], located: Located) -> None:
+    async def _locate_into(self, located: Located, responses: Sequence[ResponseRef]) -> None:
+        """Add `responses` to `located`. They must be few enough for one transaction."""
         # The records and the pointers are read in one transaction. A pointer from before a claim would lead to a
         # journal without the response.
         reads = [Get(self._keys.running_response(*response)) for response in responses]
-        pointers, *found = (await self._etcd.transact(success=[GetPrefix(self._keys.journals), *reads])).reads
-        journal_keys = {last_part(stored.key): stored.value.decode() for stored in pointers}
+        pointers, *found = (await self._etcd.transact(success=[GetPrefix(self._keys.journal_pointers), *reads])).reads
+        journal_key_by_holder = {last_part(pointer.key): pointer.value.decode() for pointer in pointers}
         for response, records in zip(responses, found, strict=True):
-            if records and records[0].value:
-                located.journal_keys[response] = journal_keys[RunningResponse.FromString(records[0].value).holder]
-            elif records:  # The value is empty, so it is a tombstone.
+            if not records:
+                continue
+            if _is_tombstone(records[0]):
                 located.deleted.add(response)
+            else:
+                holder = RunningResponse.FromString(records[0].value).holder
+                located.journal_keys[response] = journal_key_by_holder[holder]
 
     def _lease_key(self, holder: str) -> bytes:
         check_hex("holder", holder, _HOLDER_BYTES)
         return self._keys.holder_lease(holder)
 
-    def _puts(self, response: RunningResponse) -> list[Put]:
+    def _record_writes(self, response: RunningResponse) -> list[Put]:
         """Return the writes of both copies of a response's record."""
         value = encode_proto(response)
         return [
             Put(self._keys.held_response(response.holder, response.id), value),
             Put(self._keys.running_response(response.owner, response.id), value),
         ]
+
+
+def _is_tombstone(stored: KeyValue) -> bool:
+    return not stored.value
 
 
 def _unchanged(stored: Sequence[KeyValue]) -> list[Unchanged]:

@@ -1,13 +1,17 @@
 """Model variants, identified by fingerprint, and the served names that map to them.
 
-A `Model` message describes one variant. A served name is the model name that clients request, and lists fingerprints in
-order of preference. Registering a worker appends to the list, and SetName replaces it.
+In this module and in the protos, a model is one variant, and a `Model` message describes it. (The message's `variant`
+field is narrower: it names the numeric choices, such as device and dtype.) A served name is the model name that clients
+request. It lists fingerprints in order of preference. Registering a worker appends to the list; SetName replaces it.
 
 Of a model's fields, only `max_context` and `weights_hash` may change after its first registration. An edit of
 config.json that does not affect the results changes the weights hash, but not the fingerprint.
 
 The tokenizer and chat template belong to a name's workers and not to a fingerprint, because they do not affect the KV
-cache of given token ids. Each worker's endpoint names its bundle.
+cache of given token ids. Each worker's `Endpoint` message names its bundle. Each name also keeps a fallback bundle in
+etcd, so that ingresses can still tokenize while the name has no worker.
+
+The `encode_*` functions build the etcd values that a worker's registration writes. `RegisteredModels` reads them.
 """
 
 from __future__ import annotations
@@ -42,10 +46,10 @@ def check_model(model: registration_pb2.Model) -> None:
     if len(set(names)) != len(names) or not all(names):
         raise InvalidRequestError("groups", names, "expected distinct, non-empty group names")
     for group in model.groups:
-        # A group with opaque pages stores the engine's pages as raw bytes. Its name must spell out their sizes, as in
+        # An opaque group stores the engine's pages as raw bytes. Its name must spell out their sizes, as in
         # `full-raw-p784-b51380224` for full attention with 784 tokens and 51,380,224 bytes per page.
-        has_opaque_pages = bool(group.page_tokens or group.page_bytes)
-        if has_opaque_pages and not _name_matches_pages(group):
+        is_opaque = bool(group.page_tokens or group.page_bytes)
+        if is_opaque and not _name_matches_pages(group):
             raise InvalidRequestError("groups", group.name, "expected the name to match the window and the page sizes")
 
     # A group's page size determines its chunk length. A model without groups has the default length.
@@ -68,7 +72,7 @@ def decode_model(stored: KeyValue) -> Model:
     return from_proto(Model, registration_pb2.Model.FromString(stored.value))
 
 
-def model_value(model: registration_pb2.Model, stored: KeyValue | None) -> bytes:
+def encode_model(model: registration_pb2.Model, stored: KeyValue | None) -> bytes:
     """Return the etcd value that registers `model` in place of the stored one.
 
     Raises:
@@ -82,13 +86,16 @@ def model_value(model: registration_pb2.Model, stored: KeyValue | None) -> bytes
     return encode_proto(model)
 
 
-def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None, in_use: Collection[str]) -> bytes:
+def encode_extended_name(
+    name: str, fingerprints: Sequence[str], stored: KeyValue | None, in_use: Collection[str]
+) -> bytes:
     """Return the etcd value of a served name after appending the fingerprints that it does not list yet.
 
-    A full list loses its first fingerprints that are not `in_use` by a worker.
+    If the list gets too long, fingerprints that are neither `in_use` by a worker nor among `fingerprints` are dropped,
+    starting at its front. With a limit of three, [a, b, c] plus d gives [a, c, d] if a worker still serves a.
     """
     listed = json.loads(stored.value) if stored else []
-    merged = list(dict.fromkeys([*listed, *fingerprints]))
+    merged = list(dict.fromkeys([*listed, *fingerprints]))  # This removes duplicates and keeps the order.
     unused = [fingerprint for fingerprint in listed if fingerprint not in in_use and fingerprint not in fingerprints]
     overflow = max(0, len(merged) - MAX_MODELS_PER_NAME)
     for fingerprint in unused[:overflow]:
@@ -100,7 +107,7 @@ def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None, 
     return encode_json(merged)
 
 
-def bundle_value(endpoint: registration_pb2.Endpoint) -> bytes:
+def encode_fallback_bundle(endpoint: registration_pb2.Endpoint) -> bytes:
     """Return the etcd value that keeps a worker's bundle for the time when its name has no worker."""
     kept = registration_pb2.Endpoint(
         models=endpoint.models,
@@ -112,14 +119,16 @@ def bundle_value(endpoint: registration_pb2.Endpoint) -> bytes:
     return encode_proto(kept)
 
 
-def _rank_bundles(endpoints: Iterable[registration_pb2.Endpoint]) -> list[registration_pb2.BundleRef]:
-    """Order bundles by their number of workers, so that a rollout's first worker does not get all requests."""
-    newest_first = sorted(endpoints, key=lambda endpoint: -endpoint.epoch)  # Ties keep this order.
-    workers = Counter((endpoint.bundle, endpoint.tokenizer, tuple(endpoint.aliases)) for endpoint in newest_first)
-    ranked = workers.most_common(_MAX_BUNDLES_PER_NAME)
+def _most_used_bundles(endpoints: Iterable[registration_pb2.Endpoint]) -> list[registration_pb2.BundleRef]:
+    """Return the bundles with the most workers, in that order. A rollout's first worker thus does not get all requests.
+
+    Of two bundles with equally many workers, the one with the newest worker comes first.
+    """
+    newest_first = sorted(endpoints, key=lambda endpoint: -endpoint.epoch)
+    counts = Counter((endpoint.bundle, endpoint.tokenizer, tuple(endpoint.aliases)) for endpoint in newest_first)
     return [
-        registration_pb2.BundleRef(digest=digest, tokenizer=tokenizer, aliases=aliases)
-        for (digest, tokenizer, aliases), _ in ranked
+        registration_pb2.BundleRef(digest=digest, tokenizer=tokenizer_hash, aliases=aliases)
+        for (digest, tokenizer_hash, aliases), _ in counts.most_common(_MAX_BUNDLES_PER_NAME)
     ]
 
 
@@ -175,6 +184,7 @@ class RegisteredModels:
             check_hex("fingerprint", fingerprint)
         model_keys = [self._keys.model(fingerprint) for fingerprint in fingerprints]
         name_key = self._keys.name(request.name)
+        # Rewriting `names_version` stops a running garbage collection from deleting a model that the name has gained.
         update = [Put(name_key, encode_json(fingerprints)), Put(self._keys.names_version, b"")]
         deletion = [Delete(name_key), Delete(self._keys.bundle(request.name))]
         result = await self._etcd.transact(
@@ -192,19 +202,19 @@ class RegisteredModels:
         keys = self._keys
         result = await self._etcd.read([GetPrefix(keys.names), GetPrefix(keys.models), GetPrefix(keys.bundles)])
         names, models, bundles = result.reads
-        last_workers = {kv.key: registration_pb2.Endpoint.FromString(kv.value) for kv in bundles}
-        by_fingerprint = defaultdict(list)
+        fallbacks = {kv.key: registration_pb2.Endpoint.FromString(kv.value) for kv in bundles}
+        workers_by_fingerprint = defaultdict(list)
         for endpoint in endpoints:
             if endpoint.bundle:
                 for fingerprint in endpoint.models:
-                    by_fingerprint[fingerprint].append(endpoint)
+                    workers_by_fingerprint[fingerprint].append(endpoint)
 
         response = registration_pb2.ListModelsResponse()
         for kv in names:
             name = kv.key.removeprefix(keys.names).decode()
             fingerprints = json.loads(kv.value)
-            workers = [endpoint for fingerprint in fingerprints for endpoint in by_fingerprint[fingerprint]]
-            response.names.append(_describe_name(name, fingerprints, workers, last_workers.get(keys.bundle(name))))
+            workers = [endpoint for fingerprint in fingerprints for endpoint in workers_by_fingerprint[fingerprint]]
+            response.names.append(_describe_name(name, fingerprints, workers, fallbacks.get(keys.bundle(name))))
         response.models.extend(registration_pb2.Model.FromString(kv.value) for kv in models)
         return response
 
@@ -213,14 +223,14 @@ def _describe_name(
     name: str,
     fingerprints: Sequence[str],
     workers: Sequence[registration_pb2.Endpoint],
-    last_worker: registration_pb2.Endpoint | None,
+    fallback: registration_pb2.Endpoint | None,
 ) -> registration_pb2.ServedName:
     """Return a served name with the bundles that an ingress may use for it.
 
     The bundles come from the first of these sources that exists:
 
     1. The workers that have registered under this name.
-    2. The name's last worker, if it served one of the name's current variants.
+    2. The name's fallback bundle, if its worker served one of the name's current variants.
     3. The workers that serve the same variants under another name. Their aliases, which are further names for the
        model, are left out.
 
@@ -228,21 +238,23 @@ def _describe_name(
         name: The served name.
         fingerprints: Its variants.
         workers: The registered workers that serve any of these variants, under whichever name.
-        last_worker: The name's `bundle_value`, from the worker that last registered or deregistered under it.
+        fallback: The name's fallback bundle, with the variants and features of the worker that it came from.
     """
     own_workers = [worker for worker in workers if name in worker.names]
-    if not own_workers and last_worker and set(last_worker.models) & set(fingerprints):
-        own_workers = [last_worker]
+    if not own_workers and fallback and set(fallback.models) & set(fingerprints):
+        own_workers = [fallback]
 
     if own_workers:
-        bundles = _rank_bundles(own_workers)
+        bundles = _most_used_bundles(own_workers)
     else:
         # SetName has pointed this name at another name's variants.
-        bundles = _rank_bundles(workers)
+        bundles = _most_used_bundles(workers)
         for bundle in bundles:
             bundle.ClearField("aliases")
 
-    features = {feature for worker in workers or own_workers for feature in worker.non_preemptible_features}
+    # A request can run on any of the `workers`. If there are none, the fallback supplies the features.
+    feature_sources = workers or own_workers
+    features = {feature for worker in feature_sources for feature in worker.non_preemptible_features}
     return registration_pb2.ServedName(
         name=name,
         fingerprints=fingerprints,

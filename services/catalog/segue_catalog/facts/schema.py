@@ -1,42 +1,68 @@
 """The catalog's keys and value encodings in etcd. This is a stored format, so changes must stay compatible.
 
-    Key under the prefix                       Value                                      Lifetime
-    models/<fingerprint>                       protobuf Model                             while used, see gc/models
-    names/<served name>                        JSON list of fingerprints                  until SetName deletes it
-    names-version                              empty, written whenever a name changes     permanent
-    bundles/<served name>                      part of the newest worker's Endpoint       as the name
-    unused-bundles/<digest>                    Unix ms when found unused, or "deleting"   until used or deleted
-    workers/<id>/epoch                         decimal number                             7 days from registration,
-                                                                                          or while registered
-    workers/<id>/endpoint                      protobuf Endpoint                          lease
-    workers/cleanup-version                    random text, see CleanupRules              permanent
-    serving/<id>                               the id, epoch and volume of an Endpoint    lease, see facts/workers.py
-    cache/chunks/<raw owner><raw hash>         protobuf StoredChunk                       until evicted or expired
-    cache/ledger/<owner>/<random>              a usage delta, see chunks/budget.py        until merged
-    cache/rounds/<2 digits of owner>           the GC version, see chunks/records.py      permanent
-    cache/markers/<bucket>                     ownership record, see gc/ownership.py      permanent
-    retentions/<owner>                         JSON {idle_hours, max_age_hours}           permanent
-    purges/<owner>                             protobuf PurgeRecord                       permanent
-    confirmations/volumes/<volume>             protobuf StoredConfirmation                7 days
-    confirmations/workers/<id>                 the same, for a worker without a volume    7 days
-    response-bytes/<owner>                     JSON {used, written}                       while it has responses
-    image-bytes/<owner>                        the same, for temporary images              while it has any
-    deleted-responses/<owner>/<id>             empty, see facts/tenant_bytes.py           lease
-    background/leases/<holder>                 empty, see facts/leaseholders.py           lease
-    background/journals/<holder>               the key of its journal in the bucket       until all is claimed
-    background/held/<holder>/<id>              protobuf RunningResponse                   until it ends or is claimed
-    background/responses/<owner>/<id>          the same, or empty as a tombstone          until it ends, or lease
-    decisions/<day>/<batch>                    BatchSummary of a batch in the bucket      decision_days at most
-    decisions-size                             their total Size                           permanent
-    last-collection                            JSON {finished_ms, orphan_cursor}          permanent
-    locks/collection                           the process that evicts and collects       lease
+In the keys, `<owner>` is a tenant's owner id, `<name>` a model name that clients request, and `<volume>` the id of a
+worker's SSD chunk directory. `<holder>` identifies the lease under which an ingress runs background responses. A key
+is permanent unless its entry says otherwise. "Leased" means that it expires with an etcd lease.
 
-A fingerprint identifies a model variant, an owner id a tenant, a volume id a worker's SSD chunk directory, and
-`<holder>` the lease of an ingress that runs background responses. "lease" means that the key expires with an etcd
-lease. Days are counted from 1970-01-01 UTC. Only a served name and raw bytes can contain "/".
+Models:
 
-Encodings are deterministic, so values can be compared as bytes. Everything under `cache/` can be deleted together, and
-rebuilt from the bucket.
+    models/<fingerprint>                 A variant, as a protobuf Model. It is collected when it is unused.
+    names/<name>                         The name's fingerprints, as a JSON list, until SetName deletes the name.
+    names-version                        Empty. It is rewritten when a name gains a variant, so that a running
+                                         collection does not delete that variant.
+    bundles/<name>                       The bundle to use while the name has no worker, as part of a protobuf Endpoint.
+                                         It is deleted with the name.
+    unused-bundles/<digest>              The Unix ms at which a bundle was found unused, or "deleting". It exists until
+                                         the bundle is used again or deleted.
+
+Workers:
+
+    workers/<id>/epoch                   The latest epoch, in decimal. It is kept for 7 days, or while registered.
+    workers/<id>/endpoint                The worker's address and variants, as a protobuf Endpoint. Leased.
+    serving/<id>                         An Endpoint with only the id, epoch and volume. Its lease is longer, so that
+                                         purges wait for the worker for as long as routers may use it.
+    workers/cleanup-version              Random text. A change makes workers fetch the purges and retention limits.
+
+KV cache. All of these keys can be deleted together, and rebuilt from the bucket:
+
+    cache/chunks/<raw owner><raw hash>   A chunk's position and objects, as a protobuf StoredChunk, until it is removed.
+    cache/ledger/<owner>/<random>        A usage delta, until it is merged. Their sum is the tenant's bytes and chunks.
+    cache/rounds/<2 digits of owner>     The GC version. It is empty. Garbage collection rewrites it to make concurrent
+                                         Publish transactions start over.
+    cache/markers/<bucket>               The ownership record: a cluster id and a counter. The bucket has one too, and
+                                         comparing them shows whether etcd still describes the bucket.
+
+Retention and purges:
+
+    retentions/<owner>                   A tenant's own limits, as JSON {idle_hours, max_age_hours}.
+    purges/<owner>                       The tenant's latest purge, as a protobuf PurgeRecord.
+    confirmations/volumes/<volume>       A worker's progress with purges, as a protobuf StoredConfirmation, for 7 days.
+    confirmations/workers/<id>           The same, for a worker without a volume.
+
+Stored responses:
+
+    response-bytes/<owner>               The bytes of a tenant's responses, as JSON {used, written}, while it has any.
+    image-bytes/<owner>                  The same, for its images that belong to no stored response.
+    deleted-responses/<owner>/<id>       Empty. It ensures that a deleted response's bytes are subtracted once. Leased.
+
+Background responses:
+
+    background/leases/<holder>           Empty. It shows that the ingress is alive. Leased.
+    background/journals/<holder>         The key of its journal, the object in the bucket that has the recent tokens.
+                                         It is deleted once the lease has ended and the holder has no responses left.
+    background/held/<holder>/<id>        A protobuf RunningResponse, until it ends or another ingress takes it over.
+    background/responses/<owner>/<id>    The same, until it ends. An empty value marks a deleted response for a while.
+
+Routing decisions and maintenance:
+
+    decisions/<day>/<batch>              The BatchSummary of a batch in the bucket, for `decision_days` at most.
+    decisions-size                       The total Size of all batches, in etcd and in the bucket.
+    last-collection                      When garbage collection last finished, and where its search for orphans
+                                         continues, as JSON {finished_ms, orphan_cursor}.
+    locks/collection                     The catalog process that evicts and collects. Leased.
+
+Days are counted from 1970-01-01 UTC. Only `<name>` and raw bytes can contain "/". Encodings are deterministic, so
+values can be compared as bytes.
 """
 
 from __future__ import annotations
@@ -52,7 +78,11 @@ MS_PER_DAY = 24 * MS_PER_HOUR
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """Builds etcd keys under `prefix`, which ends in "/". Singular names give a key, and plural names a key prefix."""
+    """Builds etcd keys under `prefix`, which ends in "/".
+
+    A plural, such as `models`, is the prefix of all keys of one kind. Some methods are named differently from their
+    key, such as `gc_version` for `cache/rounds`. The methods follow the code's terms, while stored keys cannot change.
+    """
 
     prefix: str
 
@@ -140,7 +170,7 @@ class Keys:
 
     @property
     def cleanup_version(self) -> bytes:
-        return self._join("workers", "cleanup-version")  # Under this prefix, the endpoints' watch sees it too.
+        return self._join("workers", "cleanup-version")  # The watch on `workers/` thus reports its changes too.
 
     def confirmation(self, worker: str, volume_id: str) -> bytes:
         """Return the key of a purge confirmation. It belongs to the volume if there is one, and else to the worker."""
@@ -152,15 +182,15 @@ class Keys:
     def confirmations(self) -> bytes:
         return self._join("confirmations", "")
 
-    def response_count(self, owner: str) -> bytes:
+    def response_byte_count(self, owner: str) -> bytes:
         return self._join("response-bytes", owner)
 
     @property
-    def response_counts(self) -> bytes:
+    def response_byte_counts(self) -> bytes:
         return self._join("response-bytes", "")
 
     @property
-    def image_counts(self) -> bytes:
+    def image_byte_counts(self) -> bytes:
         return self._join("image-bytes", "")
 
     def deleted_response(self, owner: str, response_id: str) -> bytes:
@@ -173,11 +203,11 @@ class Keys:
     def holder_leases(self) -> bytes:
         return self._join("background", "leases", "")
 
-    def journal(self, holder: str) -> bytes:
+    def journal_pointer(self, holder: str) -> bytes:
         return self._join("background", "journals", holder)
 
     @property
-    def journals(self) -> bytes:
+    def journal_pointers(self) -> bytes:
         return self._join("background", "journals", "")
 
     def held_response(self, holder: str, response_id: str) -> bytes:

@@ -83,7 +83,7 @@ class _Account:
 class TenantBytes:
     """Reads and changes the counts. No method raises `EtcdError`.
 
-    `prefix` is `keys.response_counts`, or `keys.image_counts` for the images that belong to no stored response.
+    `prefix` is `keys.response_byte_counts`, or `keys.image_byte_counts` for the images outside stored responses.
     """
 
     def __init__(self, etcd: EtcdClient, keys: Keys, prefix: bytes) -> None:

@@ -1,16 +1,21 @@
 """Register workers and keep their endpoints alive under etcd leases.
 
-An epoch identifies one process of a worker, and routers use it to reject older processes. A new process gets
-`max(stored epoch + 1, Unix time in ms)`. The first term keeps epochs increasing if the clock goes back, and the second
-if etcd is restored from a backup or garbage collection has deleted the epoch.
+A worker's endpoint is the `Endpoint` message with its address, variants and bundle. A registered worker has three keys:
 
-An expired lease removes only the endpoint. The process can register again under its epoch unless a newer one exists.
+    workers/<id>/epoch      the epoch of its latest process; this key has no lease
+    workers/<id>/endpoint   its endpoint, under a lease that each KeepAlive renews
+    serving/<id>            its id, epoch and SSD volume, under a second lease that is `MAX_UNLISTED_S` longer
+
+The serving key exists for purges, which wait until every running worker confirms that it has deleted the tenant's
+chunks. Routers go on using a worker for up to `MAX_UNLISTED_S` after its endpoint has expired, so purges wait as long.
+
+An epoch identifies one process of a worker, and routers use it to reject older processes. A new process gets
+`max(stored epoch + 1, Unix time in ms)`. The stored epoch keeps epochs increasing if the clock goes back. The time does
+so if etcd is restored from a backup, or garbage collection has deleted the epoch. A process whose lease has expired can
+register again under its epoch, unless a newer one exists.
 
 Registration also records the worker's variants and its served names, the model names that clients request
 (`models.py`). Each name keeps a fallback bundle, so that ingresses can still tokenize while the name has no worker.
-
-Routers go on using a worker for up to `MAX_UNLISTED_S` after its lease has expired, so a purge must still wait for its
-confirmation. Each worker therefore also has a key under `serving/`, whose lease is longer by that time.
 """
 
 from __future__ import annotations
@@ -29,7 +34,13 @@ from segue_catalog.errors import DuplicateWorkerError, InvalidRequestError, NotR
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.etcd.transaction import Delete, Get, KeyValue, Put, Unchanged
-from segue_catalog.facts.models import MAX_MODELS_PER_NAME, bundle_value, check_model, model_value, name_value
+from segue_catalog.facts.models import (
+    MAX_MODELS_PER_NAME,
+    check_model,
+    encode_extended_name,
+    encode_fallback_bundle,
+    encode_model,
+)
 from segue_catalog.facts.retention import cleanup_version
 from segue_catalog.facts.retry import retry_on_conflict
 from segue_catalog.facts.schema import Keys, encode_json, encode_proto, last_part
@@ -75,6 +86,7 @@ class WorkerRegistrar:
         worker = request.endpoint.worker
         fingerprints = [model.fingerprint for model in request.models]
         fingerprints_by_name: dict[str, list[str]] = {}
+        # The request has one name for each model, and several models can have the same name.
         for name, fingerprint in zip(request.names, fingerprints, strict=True):
             fingerprints_by_name.setdefault(name, []).append(fingerprint)
         epoch_key = keys.epoch(worker)
@@ -82,16 +94,12 @@ class WorkerRegistrar:
         stored = (await self._etcd.read([Get(key) for key in read_keys])).by_key()
 
         stored_epoch = int(stored[epoch_key].value) if epoch_key in stored else 0
-        is_new_process = request.epoch == 0  # A process that has lost its lease registers again with its epoch.
-        # A stored epoch below the caller's is accepted: it means that etcd was restored from a backup.
-        if not is_new_process and stored_epoch > request.epoch:
-            raise DuplicateWorkerError(worker, request.epoch, stored_epoch)
-        epoch = max(stored_epoch + 1, self._now_ms()) if is_new_process else request.epoch
+        epoch = self._choose_epoch(request, stored_epoch)
 
         values = {epoch_key: encode_json(epoch)}
         for model in request.models:
             key = keys.model(model.fingerprint)
-            values[key] = model_value(model, stored.get(key))
+            values[key] = encode_model(model, stored.get(key))
         for name, added in fingerprints_by_name.items():
             key = keys.name(name)
             values[key] = await self._extended_name(name, added, stored.get(key))
@@ -106,7 +114,7 @@ class WorkerRegistrar:
         endpoint.CopyFrom(request.endpoint)
         endpoint.epoch = epoch
         endpoint.models[:] = fingerprints
-        endpoint.names[:] = fingerprints_by_name
+        endpoint.names[:] = list(fingerprints_by_name)
         writes.append(Put(keys.endpoint(worker), encode_proto(endpoint), lease))
         serving = registration_pb2.Endpoint(worker=worker, epoch=epoch, volume_id=endpoint.volume_id)
         writes.append(Put(keys.serving_worker(worker), encode_proto(serving), serving_lease))
@@ -118,6 +126,17 @@ class WorkerRegistrar:
             return None
         return registration_pb2.RegisterResponse(epoch=epoch, lease_id=lease, ttl_ms=ttl_s * 1_000)
 
+    def _choose_epoch(self, request: registration_pb2.RegisterRequest, stored_epoch: int) -> int:
+        """Return the epoch under which the caller registers, or raise `DuplicateWorkerError`."""
+        is_new_process = request.epoch == 0
+        if is_new_process:
+            return max(stored_epoch + 1, self._now_ms())
+        # The process has lost its lease and registers again. A stored epoch below its own is accepted, because it means
+        # that etcd was restored from a backup.
+        if stored_epoch > request.epoch:
+            raise DuplicateWorkerError(request.endpoint.worker, request.epoch, stored_epoch)
+        return request.epoch
+
     async def _extended_name(self, name: str, added: Sequence[str], stored: KeyValue | None) -> bytes:
         """Return the etcd value of a served name with the `added` fingerprints."""
         in_use: set[str] = set()
@@ -125,7 +144,7 @@ class WorkerRegistrar:
         if stored is not None and len({*json.loads(stored.value), *added}) > MAX_MODELS_PER_NAME:
             for endpoint in await read_endpoints(self._etcd, self._keys):
                 in_use.update(endpoint.models)
-        return name_value(name, added, stored, in_use)
+        return encode_extended_name(name, added, stored, in_use)
 
     async def keep_alive(self, request: registration_pb2.KeepAliveRequest) -> registration_pb2.KeepAliveResponse:
         """Extend both leases of a worker. The reply's `cleanup_version` tells it whether there are new purges to fetch.
@@ -133,7 +152,7 @@ class WorkerRegistrar:
         A process that has been replaced gets a normal response, whose larger `latest_epoch` tells it to exit.
 
         Raises:
-            NotRegisteredError: If the lease has expired or no longer holds the endpoint.
+            NotRegisteredError: If either lease has expired, or the endpoint is gone or belongs to another lease.
         """
         worker = request.worker
         epoch = request.epoch
@@ -142,18 +161,20 @@ class WorkerRegistrar:
         ttl_s = await self._etcd.extend_lease(lease)
         keys = self._keys
         read_keys = (keys.epoch(worker), keys.endpoint(worker), keys.serving_worker(worker), keys.cleanup_version)
-        epochs, endpoints, serving, versions = (await self._etcd.read([Get(key) for key in read_keys])).reads
+        stored = (await self._etcd.read([Get(key) for key in read_keys])).by_key()
+        stored_epoch, stored_endpoint, stored_serving, stored_version = (stored.get(key) for key in read_keys)
 
-        latest_epoch = int(epochs[0].value) if epochs else 0
+        latest_epoch = 0 if stored_epoch is None else int(stored_epoch.value)
         is_replaced = latest_epoch > epoch
         if not is_replaced:
             if not ttl_s:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} has expired")
-            if not endpoints or endpoints[0].lease != lease:
+            if stored_endpoint is None or stored_endpoint.lease != lease:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} holds no endpoint")
-            if not serving or not await self._etcd.extend_lease(serving[0].lease):
+            serving_ttl_s = 0 if stored_serving is None else await self._etcd.extend_lease(stored_serving.lease)
+            if not serving_ttl_s:
                 raise NotRegisteredError(worker, epoch, "the lease that makes purges wait for it has expired")
-        version = cleanup_version(versions[0] if versions else None)
+        version = cleanup_version(stored_version)
         return registration_pb2.KeepAliveResponse(
             ttl_ms=ttl_s * 1_000, latest_epoch=latest_epoch, cleanup_version=version
         )
@@ -168,7 +189,7 @@ class WorkerRegistrar:
             stored = await self._etcd.get(key)
             endpoint = None if stored is None else registration_pb2.Endpoint.FromString(stored.value)
             if endpoint is None or endpoint.epoch != request.epoch:
-                await self._forget_lapsed(request.worker, request.epoch)
+                await self._delete_serving_key(request.worker, request.epoch)
                 return registration_pb2.DeregisterResponse()
 
             # A name's fallback bundle is taken from a worker that stays. After a rollout, the fallback would otherwise
@@ -176,33 +197,34 @@ class WorkerRegistrar:
             staying = [
                 other for other in await read_endpoints(self._etcd, self._keys) if other.worker != request.worker
             ]
-            bundle_writes = self._fallback_bundle_writes(endpoint, preferred=staying)
+            bundle_writes = self._fallback_bundle_writes(endpoint, staying)
             writes: list[Put | Delete] = [Delete(key), Delete(serving_key), *bundle_writes]
             result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=writes)
             return registration_pb2.DeregisterResponse() if result.succeeded else None
 
         return await retry_on_conflict(f"deregistration of {request.worker}", try_deregister)
 
-    async def _forget_lapsed(self, worker: str, epoch: int) -> None:
-        """Stop purges from waiting for a process that has deregistered after its lease expired."""
+    async def _delete_serving_key(self, worker: str, epoch: int) -> None:
+        """Stop purges from waiting for the process with this epoch, which deregisters after losing its endpoint."""
         key = self._keys.serving_worker(worker)
         stored = await self._etcd.get(key)
         if stored is not None and registration_pb2.Endpoint.FromString(stored.value).epoch == epoch:
             await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=[Delete(key)])
 
     def _fallback_bundle_writes(
-        self, endpoint: registration_pb2.Endpoint, preferred: Sequence[registration_pb2.Endpoint] = ()
+        self, endpoint: registration_pb2.Endpoint, staying: Sequence[registration_pb2.Endpoint] = ()
     ) -> list[Put]:
         """Return the writes that store a fallback bundle for each of a worker's names, for use when it has no workers.
 
-        The fallback is the bundle of the name's newest worker among `preferred`, or else the bundle of `endpoint`.
+        The fallback is the bundle of `endpoint`. If that worker is leaving, and some of the `staying` workers have the
+        same name, the bundle of the newest of them is used instead.
         """
         writes = []
         for name in endpoint.names:
-            serving = (other for other in preferred if other.bundle and name in other.names)
-            source = max(serving, key=lambda other: other.epoch, default=endpoint)
+            same_name = (other for other in staying if other.bundle and name in other.names)
+            source = max(same_name, key=lambda other: other.epoch, default=endpoint)
             if source.bundle:
-                writes.append(Put(self._keys.bundle(name), bundle_value(source)))
+                writes.append(Put(self._keys.bundle(name), encode_fallback_bundle(source)))
         return writes
 
 

@@ -14,6 +14,8 @@ and `run.raise_failure()` raises it at the end. `run.take_reported()` returns th
 
 A `Phase` is an async generator that does its work while it is iterated. Its bare `yield` means that a progress message
 is due. `_collection_phases` and `_purge_phases` give the order of the phases.
+
+A `Remover` deletes chunks in two steps. It first marks their objects in etcd, and its `flush` then deletes them.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ from segue_catalog.facts.validation import check_at_most, check_filters, check_o
 from segue_catalog.gc.decisions import remove_expired_decisions
 from segue_catalog.gc.eviction import Evictor
 from segue_catalog.gc.images import evict_images, remove_images
+from segue_catalog.gc.journals import purge_journals, remove_unused_journals
 from segue_catalog.gc.models import remove_unused_bundles, remove_unused_models
 from segue_catalog.gc.orphans import OrphanSearch, abort_stale_uploads, purge_orphans, purge_uploads
 from segue_catalog.gc.ownership import BucketOwnership
@@ -48,12 +51,7 @@ from segue_catalog.gc.ranking import ChunkForest, ShortHashes
 from segue_catalog.gc.rebuild import Rebuild
 from segue_catalog.gc.removal import RemovalQueue, Remover
 from segue_catalog.gc.repair import repair_tenant
-from segue_catalog.gc.responses import (
-    purge_journals,
-    remove_deleted_responses,
-    remove_responses,
-    remove_unused_journals,
-)
+from segue_catalog.gc.responses import remove_deleted_responses, remove_responses
 from segue_catalog.gc.run import GcPolicy, Phase, Run
 from segue_catalog.gc.workers import remove_old_confirmations, remove_old_epochs
 from segue_catalog.metrics import CatalogMetrics
@@ -62,10 +60,29 @@ from segue_catalog.metrics import CatalogMetrics
 _MAX_PURGE_PASSES = 10
 _MAX_PURGE_WAIT_MS = 600_000
 _PENDING_POLL_S = 0.2
-# A month can leave millions of stored responses, and listing them is costly. Periodic collections therefore wait one
-# hour per this many objects in the last listing. After listing 350,000, they list none for three hours.
 _LISTED_RESPONSES_PER_HOUR = 100_000
 _MAX_LISTING_INTERVAL_HOURS = 24
+
+
+class _ResponseListingSchedule:
+    """Decides when a periodic collection lists the stored responses in the bucket.
+
+    A month can leave millions of responses, and listing them is costly. The next listing therefore waits one hour for
+    each full `_LISTED_RESPONSES_PER_HOUR` objects in the last one. At 100,000, a listing of 350,000 gives three hours.
+    """
+
+    def __init__(self) -> None:
+        self._last_ms = 0
+        self._next_ms = 0
+
+    def is_due(self, now_ms: int) -> bool:
+        has_clock_gone_back = now_ms < self._last_ms
+        return has_clock_gone_back or now_ms >= self._next_ms
+
+    def record_listing(self, now_ms: int, num_objects: int) -> None:
+        hours = min(num_objects // _LISTED_RESPONSES_PER_HOUR, _MAX_LISTING_INTERVAL_HOURS)
+        self._last_ms = now_ms
+        self._next_ms = now_ms + hours * MS_PER_HOUR
 
 
 class Collector:
@@ -100,10 +117,9 @@ class Collector:
         self._cleanup = Cleanup(etcd, keys, self._retentions, now_ms=now_ms)
         self._ownership = BucketOwnership(etcd, keys, store)
         self.evictor = Evictor()
+        # A scan holds all of a tenant's chunks in memory, so the jobs of this process scan one at a time.
         self._scan_lock = asyncio.Lock()
-        # Between these two Unix times, periodic collections do not list the stored responses.
-        self._responses_listed_ms = 0
-        self._next_listing_ms = 0
+        self._response_listing = _ResponseListingSchedule()
 
     async def evict(self) -> bool:
         """Evict the chunks that are over the budget, and return whether any object was deleted."""
@@ -120,11 +136,11 @@ class Collector:
         await _run_silently(run, evict_images(run))
         run.raise_failure()
 
-    async def discard(self, keys: Collection[ObjectKey]) -> None:
+    async def discard_unpublished(self, keys: Collection[ObjectKey]) -> None:
         """Delete the objects with these keys, unless a chunk refers to them."""
         remover = Remover(await self._start_run())
         unknown_sizes = dict.fromkeys(keys, 0)
-        await remover.discard(unknown_sizes, maintenance_pb2.COLLECT_REASON_ORPHANED)
+        await remover.mark_unreferenced(unknown_sizes, maintenance_pb2.COLLECT_REASON_ORPHANED)
         await remover.flush()
 
     async def collect(
@@ -152,7 +168,13 @@ class Collector:
         return run.totals
 
     def _collection_phases(self, run: Run, search: OrphanSearch, *, manual: bool) -> Iterator[tuple[str, Phase]]:
-        """Yield the phases of a collection in order, each with its name in progress messages."""
+        """Yield the phases of a collection in order, each with its name in progress messages.
+
+        Args:
+            run: The collection.
+            search: The part of the bucket in which to look for orphans. A new `OrphanSearch()` covers all of it.
+            manual: Whether an operator has started the collection.
+        """
         # 1. Expired chunks go first. Retention is a promise of privacy, and the space that it frees saves evictions.
         yield "chunks", self._remove_expired_chunks(run)
         # 2. Eviction normally has its own task. A manual run uses a new evictor, so that a dry run does not consume
@@ -168,10 +190,10 @@ class Collector:
         # 4. An image of a prompt is pinned if a stored response may refer to it, and is otherwise temporary. Responses
         #    go first, because those that remain decide which pinned images stay. Without a listing of the responses,
         #    only temporary images can expire.
-        was_listed_recently = self._responses_listed_ms <= run.now_ms < self._next_listing_ms
-        if manual or not was_listed_recently:
+        if manual or self._response_listing.is_due(run.now_ms):
             yield "responses", self._remove_responses_and_images(run)
         else:
+            # `response_periods=None` keeps all pinned images. Their sizes, an output, are not needed here.
             yield "responses", remove_images(run, response_periods=None, pinned_bytes=Counter())
         yield "responses", remove_deleted_responses(run)
         yield "responses", remove_unused_journals(run)
@@ -186,25 +208,25 @@ class Collector:
 
     async def _remove_responses_and_images(self, run: Run) -> Phase:
         """Remove the expired responses and images. If that succeeds, schedule the next listing by their number."""
-        earlier_failure = run.failure
+        earlier_failure = run.failure  # The phase replaces this if the store refuses to delete an object.
         async for _ in remove_responses(run):
             yield
 
         has_failed = run.failure is not earlier_failure
         if not run.dry_run and not has_failed:
-            hours = min(run.responses_listed // _LISTED_RESPONSES_PER_HOUR, _MAX_LISTING_INTERVAL_HOURS)
-            self._responses_listed_ms = run.now_ms
-            self._next_listing_ms = run.now_ms + hours * MS_PER_HOUR
+            self._response_listing.record_listing(run.now_ms, run.responses_listed)
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
         """Remove the chunks that are past their tenant's retention limits on idle time and age."""
-        overrides = await self._retentions.read_overrides()
+        tenant_limits = await self._retentions.read_overrides()
         remover = Remover(run)
         for owner in await run.records.usage_counter.read():  # Every tenant that has chunks.
-            limits = overrides.get(owner, self._retentions.default)
+            limits = tenant_limits.get(owner, self._retentions.default)
+            # The scan gives all of the tenant's chunks to `_find_expired`. Idle chunks that are written after its etcd
+            # `revision` are kept.
             revision, expired = await remover.scan(owner, partial(_find_expired, limits, run.now_ms))
             for reason, short_hashes in expired.items():
-                async for _ in remover.remove_all(RemovalQueue(owner, revision, reason, short_hashes)):
+                async for _ in remover.mark_all(RemovalQueue(owner, revision, reason, short_hashes)):
                     yield
             yield
 
@@ -215,7 +237,7 @@ class Collector:
         """Remove one owner's data regardless of its age, and have the workers do so too."""
         check_owner(request.owner)
         check_at_most("wait_ms", request.wait_ms, _MAX_PURGE_WAIT_MS)
-        result = maintenance_pb2.PurgeResponse(done=True)
+        result = maintenance_pb2.PurgeResponse(done=True)  # The last message. The phases add their findings to it.
         run = await self._start_run(dry_run=request.dry_run, needs_ownership=False)
         if not run.dry_run:
             # Background responses stop first, because a takeover by another ingress would be a new request, which
@@ -291,6 +313,7 @@ class Collector:
             yield message
 
     async def _start_run(self, *, dry_run: bool = False, needs_ownership: bool = True) -> Run:
+        """Create a job's `Run`. With `needs_ownership`, it checks first that etcd describes this bucket."""
         ownership = self._ownership if needs_ownership else None
         run = Run(
             records=self._records,
@@ -315,7 +338,10 @@ async def _run_silently(run: Run, phase: Phase) -> None:
 def _find_expired(
     limits: RetentionLimits, now_ms: int, forest: ChunkForest
 ) -> dict[maintenance_pb2.CollectReason, ShortHashes]:
-    """Return a tenant's expired chunks by reason. A chunk that is both too old and idle counts as too old."""
+    """Return a tenant's expired chunks by reason. A chunk that is both too old and idle counts as too old.
+
+    `forest` has all of the tenant's chunks. The results have the first 8 bytes of each chunk's hash, children first.
+    """
     aged = forest.aged(_cutoff_ms(now_ms, limits.max_age_hours))
     idle = forest.idle(_cutoff_ms(now_ms, limits.idle_hours))
     only_idle = np.setdiff1d(idle, aged, assume_unique=True)  # With `assume_unique`, children stay before parents.
@@ -328,9 +354,9 @@ def _cutoff_ms(now_ms: int, limit_hours: int) -> int:
 
 
 async def _notify_workers(run: Run) -> None:
-    """Change the cleanup version, which makes workers check again which of their chunks are durable or expired."""
+    """Rewrite an etcd key whose change makes workers check again which of their chunks are durable or expired."""
     if not run.dry_run:
-        await run.write([], [new_cleanup_version(run.keys)])
+        await run.write(compare=[], writes=[new_cleanup_version(run.keys)])
 
 
 def _purge_bucket(run: Run, owner: str) -> Iterator[tuple[str, Phase]]:

@@ -55,7 +55,7 @@ async def remove_images(run: Run, response_periods: Mapping[str, Set[int]] | Non
         pinned_bytes: Receives the result. The size of each owner's remaining pinned images is added to it.
     """
     overrides = await Retentions(run.etcd, run.keys, run.policy.retention).read_overrides()
-    owners = set(await read_counts(run, run.keys.image_counts))
+    owners = set(await read_counts(run, run.keys.image_byte_counts))
     if response_periods is not None:
         owners.update(folder.split("/")[1] for folder in await run.store.folders(IMAGES_PREFIX))
 
@@ -77,7 +77,7 @@ def _temporary_lifetime_ms(limits: RetentionLimits) -> int:
 async def evict_images(run: Run) -> Phase:
     """Delete the oldest temporary images of each tenant that is near its limit."""
     limit = run.policy.temporary_image_bytes
-    for owner, count in (await read_counts(run, run.keys.image_counts)).items():
+    for owner, count in (await read_counts(run, run.keys.image_byte_counts)).items():
         if count.used < _EVICTION_START * limit:
             continue
 
@@ -102,7 +102,7 @@ async def evict_images(run: Run) -> Phase:
 
 async def purge_images(run: Run, owner: str, pinned_bytes: Counter[str]) -> Phase:
     """Delete everything in a tenant's folder of images. `pinned_bytes` is as for `remove_images`."""
-    key = run.keys.image_counts + owner.encode()
+    key = run.keys.image_byte_counts + owner.encode()
     before = (await read_counts(run, key)).get(owner)
     sweep = _Sweep(run, owner, cutoff_ms=run.now_ms)
     async for page in run.store.list(image_key(owner, "")):
@@ -135,7 +135,7 @@ class _Sweep:
     async def remove(self) -> Phase:
         """List the tenant's images, delete the expired ones, and correct the count of its temporary images."""
         run = self.run
-        key = run.keys.image_counts + self.owner.encode()
+        key = run.keys.image_byte_counts + self.owner.encode()
         before = Count.decode(await run.etcd.get(key))
         async for page in self._list():
             expired = []

@@ -270,5 +270,5 @@ async def test_long_prompt_leaves_the_stores_threads_to_other_calls() -> None:
     for _ in range(2):
         assert await cluster.publish(chunks, slow_request)
     servicer = cluster.process(slow_request)
-    await servicer.publisher.prepare_upload(await servicer.lookup.longest_prefix(TENANTS[0].lookup(tokens)))
+    await servicer.publisher.remove_lost_receipts(await servicer.lookup.longest_prefix(TENANTS[0].lookup(tokens)))
     assert 1 < peak <= 16  # The store has 16 threads.

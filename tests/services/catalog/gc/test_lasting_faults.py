@@ -204,8 +204,8 @@ async def test_refused_deletions_are_not_reported_and_stay_in_the_quotas(undelet
         async for message in messages:
             assert not message.collected
             assert not [field.name for field, _ in message.totals.ListFields() if field.name.endswith("_removed")]
-    stored = Count.decode(cluster.etcd.keys.get(cluster.keys.response_count(owner)))
-    temporary = Count.decode(cluster.etcd.keys.get(cluster.keys.image_counts + owner.encode()))
+    stored = Count.decode(cluster.etcd.keys.get(cluster.keys.response_byte_count(owner)))
+    temporary = Count.decode(cluster.etcd.keys.get(cluster.keys.image_byte_counts + owner.encode()))
     assert stored.used == 100 + MIN_COUNTED_BYTES
     assert temporary.used == 2 * MIN_COUNTED_BYTES
 

@@ -30,11 +30,11 @@ async def test_an_uncommitted_journal_of_an_idle_leaseholder_is_collected() -> N
     await calls.delete(1)
     await calls.sync(holder)
     calls.catalog.objects["journals/notes.txt"] = MemoryObject(b"not written by Segue", modified_ms=0)
-    before = dict(calls.catalog.objects), calls.catalog.etcd.under(calls.catalog.keys.journals)
+    before = dict(calls.catalog.objects), calls.catalog.etcd.under(calls.catalog.keys.journal_pointers)
     await calls.catalog.collect(dry_run=True)
     assert calls.traces_of(1) and before == (
         calls.catalog.objects,
-        calls.catalog.etcd.under(calls.catalog.keys.journals),
+        calls.catalog.etcd.under(calls.catalog.keys.journal_pointers),
     )
     await calls.catalog.collect()
     assert calls.keys("journals/") == {"journals/notes.txt"}

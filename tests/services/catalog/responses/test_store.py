@@ -239,12 +239,12 @@ async def test_purge_and_retention_give_the_bytes_back(catalog: RunningCatalog) 
     assert await usage(catalog) == 0 < await usage(catalog, OTHER_OWNER)
     await catalog.collect()
     assert await usage(catalog, OTHER_OWNER) == 0
-    assert not [page async for page in catalog.etcd.scan(catalog.keys.response_counts)]
+    assert not [page async for page in catalog.etcd.scan(catalog.keys.response_byte_counts)]
 
 
 async def test_collection_counts_unknown_responses_and_those_that_its_listing_missed(catalog: RunningCatalog) -> None:
     await put(catalog)
-    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.response_counts)])
+    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.response_byte_counts)])
     assert await usage(catalog) == 0
     list_objects = catalog.store.list
 
@@ -278,7 +278,7 @@ async def test_a_quota_holds_while_etcd_is_down(catalog: RunningCatalog, monkeyp
 async def test_counts_in_memory_are_bounded_and_a_dropped_one_is_read_again() -> None:
     process = MemoryCatalog().process()
     with patch("segue_catalog.facts.tenant_bytes._MAX_ACCOUNTS", 2):
-        counts = TenantBytes(process.etcd, process.keys, process.keys.response_counts)
+        counts = TenantBytes(process.etcd, process.keys, process.keys.response_byte_counts)
     for owner in "abc":
         await counts.add(owner, 10)
     assert set(counts._accounts) == {"b", "c"}

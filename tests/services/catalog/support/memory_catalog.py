@@ -179,7 +179,7 @@ class MemoryCatalog:
         chunks: dict[str, chunks_pb2.Chunk] = {}
         for name, record in self.records().items():
             if record.published:
-                record.describe(MemoryStore.config.bucket, chunks.setdefault(name, chunks_pb2.Chunk()))
+                record.fill_message(MemoryStore.config.bucket, chunks.setdefault(name, chunks_pb2.Chunk()))
         return chunks
 
     def counted_usage(self) -> dict[str, Usage]:
