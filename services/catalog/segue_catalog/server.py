@@ -52,13 +52,15 @@ from segue_catalog.settings import CatalogSettings
 
 log = get_logger(__name__)
 
-# Server reflection needs this descriptor to be loaded, and the generated gRPC module does not import it.
+# The name is taken from `catalog_pb2` so that it gets imported. gRPC's server reflection needs its descriptor,
+# and `catalog_pb2_grpc` does not import it.
 _SERVICE_NAME = catalog_pb2.DESCRIPTOR.services_by_name["Catalog"].full_name
 # A new object store may get its users and its bucket after it has begun to respond.
 _NOT_READY_ERRORS = (EtcdUnavailableError, StoreUnavailableError, StoreDeniedError, BucketMissingError)
 _BUCKET_CHECK_INTERVAL_S = 30.0
 _HEALTH_INTERVAL_S = 0.5
-# An election, or a move to another member, takes less time than this and should not send the clients away.
+# After this long without etcd, the catalog reports NOT_SERVING. A leader election, or a reconnection to another etcd
+# member, takes less time.
 _MAX_ETCD_OUTAGE_S = 4.0
 _ETCD_SETTINGS = "etcd_endpoint, etcd_prefix, etcd_user and etcd_password"
 _STORE_SETTINGS = "s3_endpoint, s3_bucket, s3_access_key, s3_secret_key and s3_sse"
@@ -81,23 +83,34 @@ def create_servicer(
     models = RegisteredModels(etcd, keys)
     retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_hours, settings.gc_max_age_hours))
     cleanup = Cleanup(etcd, keys, retentions, now_ms=now_ms)
-    response_ms = round(settings.response_days * MS_PER_DAY)
+    response_retention_ms = round(settings.response_days * MS_PER_DAY)
     policy = GcPolicy(
         decision_days=settings.decision_days,
-        response_ms=response_ms,
+        response_ms=response_retention_ms,
         retention=retentions.default,
         temporary_image_bytes=settings.temporary_image_bytes,
     )
 
     leaseholders = Leaseholders(etcd, keys)
-    response_bytes = TenantBytes(etcd, keys, keys.response_counts)
-    responses = ResponseStore(store, response_bytes, leaseholders, response_ms, now_ms=now_ms)
+    response_bytes = TenantBytes(etcd, keys, keys.response_byte_counts)
+    responses = ResponseStore(store, response_bytes, leaseholders, response_retention_ms, now_ms=now_ms)
+    stores_responses = response_retention_ms != 0
+    images = ImageStore(
+        store,
+        # The images that stored responses refer to count against the same quota as the responses.
+        response_bytes=response_bytes if stores_responses else None,
+        temporary_bytes=TenantBytes(etcd, keys, keys.image_byte_counts),
+        max_temporary_bytes=settings.temporary_image_bytes,
+        now_ms=now_ms,
+    )
 
+    # Each chunk has a record in etcd, so etcd's quota limits their number too.
     max_chunks = min(settings.cache_budget_chunks, settings.etcd_quota_bytes // ETCD_BYTES_PER_CHUNK)
     budget = Budget(limit=Usage(bytes=settings.cache_budget_bytes, chunks=max_chunks))
     records = ChunkRecords(etcd, keys, store.config.bucket, budget)
     publisher = Publisher(records, store, models, metrics, now_ms=now_ms)
-    retrying_records = ChunkRecords(etcd.retrying(), keys, records.bucket, budget)  # For long jobs.
+    # Garbage collection makes many requests to etcd, and must not fail because of one.
+    retrying_records = ChunkRecords(etcd.retrying(), keys, records.bucket, budget)
     collector = Collector(retrying_records, store, metrics, policy, now_ms=now_ms)
     ownership = BucketOwnership(etcd, keys, store)
 
@@ -119,13 +132,7 @@ def create_servicer(
         collector=collector,
         upkeep=Upkeep(settings, etcd, retrying_records, publisher, collector, ownership, metrics, now_ms=now_ms),
         responses=responses,
-        images=ImageStore(
-            store,
-            response_bytes if response_ms else None,
-            TenantBytes(etcd, keys, keys.image_counts),
-            settings.temporary_image_bytes,
-            now_ms=now_ms,
-        ),
+        images=images,
         background=BackgroundResponses(
             leaseholders, JournalStore(store), responses, settings.background_lease_s, now_ms=now_ms
         ),
@@ -175,7 +182,8 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     log.info("cache budget", bytes=settings.cache_budget_bytes.human_readable(), chunks=max_chunks)
 
     deadline = time.monotonic() + settings.startup_wait_s
-    # `was_claimed` serves only as a probe here. It reads one key, which works on a full etcd too.
+    # `was_claimed` tells whether this cluster has used the bucket before. Here it serves only as a probe of etcd,
+    # because it reads one key, which works on a full etcd too.
     await _wait_for_dependency("etcd", catalog.upkeep.ownership.was_claimed, deadline, _ETCD_SETTINGS)
 
     async def claim_bucket() -> None:
@@ -183,7 +191,7 @@ async def build(settings: CatalogSettings, service: Service) -> None:
         try:
             await store.ensure_bucket(settings.s3_create_bucket)
             await catalog.upkeep.refresh_ownership()
-        except EtcdFullError as error:  # The upkeep reports it in a metric, and routers still need the endpoint map.
+        except EtcdFullError as error:  # Startup goes on, because routers still need the endpoint map.
             log.warning("continuing until etcd has space", error=str(error))
         except StoreError as error:
             # An outage must not stop a running cluster. On a first start, the likelier cause is a wrong address.
@@ -252,9 +260,9 @@ def _etcd_tls(settings: CatalogSettings) -> Tls | None:
     if settings.etcd_ca_file is None:
         return None
     return Tls(
-        _read_pem(settings.etcd_ca_file, "etcd_ca_file"),
-        _read_pem(settings.etcd_cert_file, "etcd_cert_file") if settings.etcd_cert_file else None,
-        _read_pem(settings.etcd_key_file, "etcd_key_file") if settings.etcd_key_file else None,
+        ca=_read_pem(settings.etcd_ca_file, "etcd_ca_file"),
+        certificate=_read_pem(settings.etcd_cert_file, "etcd_cert_file") if settings.etcd_cert_file else None,
+        key=_read_pem(settings.etcd_key_file, "etcd_key_file") if settings.etcd_key_file else None,
     )
 
 

@@ -5,7 +5,8 @@
 - `eviction` decides how much each tenant loses, `ranking` decides which chunks, and `removal` deletes them.
 - `orphans` finds the objects without a record, `repair` the records without an object, and `rebuild` recreates records.
 - `ownership` stops all collection when etcd and the bucket do not belong together.
-- `decisions`, `images`, `models`, `responses` and `workers` each remove one kind of old item.
+- `decisions`, `images`, `journals`, `models`, `responses` and `workers` each remove one kind of old item.
+- `compaction` discards etcd's history.
 - `counts` corrects the tenants' byte counts of responses and images.
 
 Every change is conditional on what was read, so jobs can overlap, and can crash at any point.

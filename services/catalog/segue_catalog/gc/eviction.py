@@ -147,7 +147,7 @@ class Evictor:
         excess_at_scan = None  # The excess right after this call's latest scan, or None before its first scan.
         while excess > 0:
             if queue is not None and not queue.is_empty:
-                freed = await remover.remove_next(queue, enough=Usage(**{resource: excess}))
+                freed = await remover.mark_next(queue, enough=Usage(**{resource: excess}))
                 excess -= getattr(freed, resource)
             elif excess == excess_at_scan:
                 return  # The last scan freed nothing, so the remaining chunks are all in use.

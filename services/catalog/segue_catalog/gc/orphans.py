@@ -56,7 +56,7 @@ class OrphanSearch:
                 # If etcd does not describe this bucket, as after a loss of data, every object looks like an orphan.
                 # That is ruled out before marking, because wrong marks would stay in etcd and be carried out later.
                 await run.require_ownership()
-                await remover.discard(sizes, maintenance_pb2.COLLECT_REASON_ORPHANED)
+                await remover.mark_unreferenced(sizes, maintenance_pb2.COLLECT_REASON_ORPHANED)
                 await remover.flush()
 
                 self.cursor = page[-1].key
@@ -75,7 +75,7 @@ async def purge_orphans(run: Run, owner: str) -> Phase:
         async for page in run.store.list(f"{model_prefix}{owner}/"):
             run.totals.objects_examined += len(page)
             sizes = _chunk_object_sizes(run, page)
-            await remover.discard(sizes, maintenance_pb2.COLLECT_REASON_PURGED)
+            await remover.mark_unreferenced(sizes, maintenance_pb2.COLLECT_REASON_PURGED)
             foreign_keys = {listed.key for listed in page} - {key.text for key in sizes}
             await run.delete(sorted(foreign_keys))
             yield

@@ -22,7 +22,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -43,23 +42,35 @@ from segue_catalog.gc.run import CONCURRENT_REQUESTS, Run
 from segue_catalog.parallel import batched, gather
 
 _HEADER_READ_BYTES = 16 << 10  # A longer header takes a second read.
-_CHUNKS_PER_STEP = 100
+_CHUNKS_PER_BATCH = 100  # A progress message follows each batch.
 _MAX_DETAIL_CHARS = 300
-_MAX_FAILURES_IN_A_ROW = 2 * CONCURRENT_REQUESTS
+_MAX_FAILURES_IN_A_ROW = 2 * CONCURRENT_REQUESTS  # After this many failed reads, the whole store counts as down.
 
 _Objects = dict[ObjectKey, ListedObject]
-"""The objects of one chunk."""
+"""Listed objects by their parsed keys. An object key has a fingerprint, an owner, a chunk hash and a layer group."""
 
 
 class _Rejection(NamedTuple):
-    """Why an object cannot be recorded, as in the message `UnusableObject`."""
+    """Why an object cannot be recorded: a fixed word such as "conflict", and a sentence for the operator."""
 
     reason: str
     detail: str
 
 
+class _Additions(NamedTuple):
+    """The result of `_add_objects`.
+
+    Attributes:
+        added: The objects that the record has gained. It is empty if the record must not be written.
+        rejected: The objects that cannot be recorded, by the text of their keys.
+    """
+
+    added: list[ObjectKey]
+    rejected: dict[str, _Rejection]
+
+
 class Rebuild:
-    """One Rebuild call.
+    """The state of one rebuild, which `execute` runs.
 
     Args:
         run: The clients, the start time and the dry-run flag of this maintenance job.
@@ -70,12 +81,12 @@ class Rebuild:
     def __init__(self, run: Run, ownership: BucketOwnership, models: RegisteredModels) -> None:
         self._run = run
         self._store = run.store
-        # This process's conditions for publishing chunks, among them space in etcd and ownership of the bucket.
+        # Publish consults the budget, and refuses chunks while etcd is nearly full or `owns_bucket` is False.
         self._budget = run.records.budget
         self._ownership = ownership
         self._models = models
         self._progress = maintenance_pb2.RebuildResponse()
-        self._is_complete = True  # False once the store has failed to return an object that may be intact.
+        self._has_unread_objects = False  # True once the store has failed to return an object that may be intact.
         self._failures_in_a_row = 0
 
     async def execute(self, *, adopt: bool) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
@@ -98,11 +109,11 @@ class Rebuild:
         if is_adopting:  # The models tell which layer groups a chunk must have.
             await self._ownership.restore_metadata()
         async for chunks in self._list_chunks():
-            self._budget.check_etcd()
-            await self._record(chunks)
+            self._budget.check_etcd()  # It raises `CacheFullError` if etcd is nearly full.
+            await self._record_chunks(chunks)
             yield self._take_progress()
 
-        if is_adopting and self._is_complete:
+        if is_adopting and not self._has_unread_objects:
             # Every usable object has a record now, so garbage collection may treat the rest as orphans.
             await self._ownership.adopt()
             self._budget.owns_bucket = True  # Workers may publish again at once.
@@ -112,7 +123,7 @@ class Rebuild:
         yield self._take_progress()
 
     async def _list_chunks(self) -> AsyncGenerator[dict[bytes, _Objects]]:
-        """Yield the bucket's objects by the key of their chunk's record, a few whole chunks at a time."""
+        """Yield the bucket's objects by the etcd key of their chunk's record, a few whole chunks at a time."""
         chunks: dict[bytes, _Objects] = defaultdict(dict)
         async for page in self._store.list(CHUNK_OBJECTS_PREFIX):
             self._progress.objects += len(page)
@@ -124,12 +135,12 @@ class Rebuild:
                 else:
                     chunks[self._run.keys.chunk(key.owner, key.hash)][key] = listed
             # A chunk's objects are adjacent in the listing, so only the last chunk may have more on the next page.
-            complete_keys = list(chunks)[:-1]
-            for batch in batched(complete_keys, _CHUNKS_PER_STEP):
+            complete_record_keys = list(chunks)[:-1]
+            for batch in batched(complete_record_keys, _CHUNKS_PER_BATCH):
                 yield {record_key: chunks.pop(record_key) for record_key in batch}
         yield chunks
 
-    async def _record(self, chunks: Mapping[bytes, _Objects]) -> None:
+    async def _record_chunks(self, chunks: Mapping[bytes, _Objects]) -> None:
         """Verify the objects of some chunks that are not recorded yet, and add them to the chunks' records."""
         records = self._run.records
         unrecorded: _Objects = {}
@@ -142,78 +153,22 @@ class Rebuild:
         headers = await gather(reads, limit=CONCURRENT_REQUESTS)
         usable = {key: header for key, header in zip(unrecorded, headers, strict=True) if header is not None}
         fingerprints = {key.fingerprint for key in usable}
-        required = {fingerprint: await self._required_groups(fingerprint) for fingerprint in fingerprints}
+        required_groups = {fingerprint: await self._required_groups(fingerprint) for fingerprint in fingerprints}
 
         # `update` reads each record, calls `merge` on it and writes it, and starts over after a conflicting write. The
-        # rejections are therefore collected by key, so that each is reported once.
+        # rejections are therefore collected by object key, so that each is reported once.
         rejected: dict[str, _Rejection] = {}
-        merge = partial(self._merge, chunks, usable, required, rejected)
+
+        def merge(record: Record) -> list[ObjectKey] | None:
+            result = _add_objects(record, chunks[record.key], usable, required_groups, self._run.now_ms)
+            rejected.update(result.rejected)
+            return result.added or None  # With None, the record is not written.
+
         written = await records.update(list(chunks), merge, dry_run=self._run.dry_run)
         for object_key, rejection in rejected.items():
             self._reject(object_key, rejection.reason, rejection.detail)
         new_records = [record for record, _ in written if not record.was_in_etcd]
         self._progress.published += len(new_records)
-
-    def _merge(
-        self,
-        chunks: Mapping[bytes, _Objects],
-        usable: Mapping[ObjectKey, ObjectMetadata],
-        required: Mapping[str, Sequence[str]],
-        rejected: dict[str, _Rejection],
-        record: Record,
-    ) -> list[ObjectKey] | None:
-        """Add a chunk's usable objects to its record in memory.
-
-        If a layer group has several objects, the first is used.
-
-        Args:
-            chunks: The listed objects, by the etcd key of their chunk.
-            usable: The verified headers.
-            required: The full-attention groups of each model, by fingerprint.
-            rejected: Receives the objects that cannot be recorded, by object key.
-            record: The record to change.
-
-        Returns:
-            The added objects, or None if the record must not be written, because it has gained nothing or still lacks
-            a full-attention group.
-        """
-        chunk = record.chunk
-        added = dict[str, ObjectKey]()  # By layer group.
-        for key, listed in _unrecorded(record, chunks[record.key]).items():
-            header = usable.get(key)
-            if header is None or key.group in added:
-                continue
-
-            has_position = chunk.end > 0
-            if not has_position:  # The chunk is not published, so its first usable object supplies its identity.
-                chunk.fingerprint = chunk.fingerprint or bytes.fromhex(key.fingerprint)
-                chunk.parent = bytes.fromhex(header.parent)
-                chunk.tail = header.is_tail
-                chunk.start = header.start
-                chunk.end = header.end
-                # The last use is unknown, and a guess that is too early would expire the chunk.
-                chunk.created_ms = listed.modified_ms
-                chunk.used_ms = self._run.now_ms
-            recorded_identity = (chunk.fingerprint.hex(), chunk.parent.hex(), chunk.start)
-            if recorded_identity != (key.fingerprint, header.parent, header.start):
-                detail = "another object of the chunk has a different model, parent or start"
-                rejected[key.text] = _Rejection("conflict", detail)
-                continue
-
-            # If the record has an object of this group, that object is lost (see `_unrecorded`), so it is replaced.
-            remove_objects(chunk.objects, [stored for stored in chunk.objects if stored.group == key.group])
-            chunk.objects.append(stored_object(key, listed.size))
-            added[key.group] = key
-        if not added:
-            return None
-
-        missing = set(required[chunk.fingerprint.hex()]).difference(stored.group for stored in chunk.objects)
-        if missing:
-            detail = f"the chunk lacks full-attention group {', '.join(sorted(missing))}"
-            for key in added.values():
-                rejected[key.text] = _Rejection("incomplete", detail)
-            return None
-        return list(added.values())
 
     async def _required_groups(self, fingerprint: str) -> list[str]:
         """Return the names of a variant's full-attention groups, without which a chunk cannot be restored."""
@@ -223,11 +178,15 @@ class Rebuild:
         return []
 
     async def _try_read(self, key: ObjectKey, size: int) -> ObjectMetadata | None:
-        """Call `_read_header`. Report a failed read and return None, unless the whole store seems to be down."""
+        """Call `_read_header`. If the store fails, report the object, prevent the adoption and return None.
+
+        Raises:
+            StoreError: If so many reads have failed in a row that the whole store seems to be down.
+        """
         try:
             header = await self._read_header(key, size)
         except StoreError as error:
-            self._is_complete = False
+            self._has_unread_objects = True
             self._failures_in_a_row += 1
             if self._failures_in_a_row >= _MAX_FAILURES_IN_A_ROW:
                 raise
@@ -250,13 +209,14 @@ class Rebuild:
             header_bytes = header_size(head)
             if header_bytes > len(head):
                 head = await self._store.read(key.text, 0, header_bytes) or b""
-            metadata, _, layout = read_header(head[:header_bytes], size)
+            header = read_header(head[:header_bytes], size)
+            metadata = header.metadata
             for name in ("fingerprint", "owner", "hash", "group"):
                 if getattr(metadata, name) != getattr(key, name):
                     raise SwappedObjectError(f"its {name} is {getattr(metadata, name)}")
 
             # A slot is the byte range of one tensor. The token ids are often within the bytes that were already read.
-            slot = next(slot for slot in layout.slots if slot.name == TOKENS_TENSOR)
+            slot = next(slot for slot in header.format.slots if slot.name == TOKENS_TENSOR)
             token_bytes = head[slot.offset : slot.offset + slot.nbytes]
             if len(token_bytes) < slot.nbytes:
                 token_bytes = await self._store.read(key.text, slot.offset, slot.nbytes) or b""
@@ -273,6 +233,7 @@ class Rebuild:
         return metadata
 
     def _reject(self, key: str, reason: str, detail: str) -> None:
+        """List an unusable object in the next progress message."""
         self._progress.unusable.add(key=key, reason=reason, detail=detail[:_MAX_DETAIL_CHARS])
 
     def _take_progress(self) -> maintenance_pb2.RebuildResponse:
@@ -281,6 +242,64 @@ class Rebuild:
         message.CopyFrom(self._progress)
         del self._progress.unusable[:]
         return message
+
+
+def _add_objects(
+    record: Record,
+    objects: _Objects,
+    usable: Mapping[ObjectKey, ObjectMetadata],
+    required_groups: Mapping[str, Sequence[str]],
+    now_ms: int,
+) -> _Additions:
+    """Add a chunk's usable objects to `record` in memory. If a layer group has several objects, the first is used.
+
+    If the chunk then still lacks a full-attention group, the new objects are all rejected.
+
+    Args:
+        record: The record to change.
+        objects: The chunk's objects in the bucket.
+        usable: The headers of the objects that have been verified.
+        required_groups: The full-attention groups of each variant, by fingerprint.
+        now_ms: The Unix time that a new record gets as its last use.
+    """
+    chunk = record.chunk
+    added_by_group: dict[str, ObjectKey] = {}
+    rejected: dict[str, _Rejection] = {}
+    for key, listed in _unrecorded(record, objects).items():
+        header = usable.get(key)
+        if header is None or key.group in added_by_group:
+            continue
+
+        # The record of an unpublished chunk has no token range. The first usable object supplies the chunk's identity.
+        has_identity = chunk.end > 0
+        if not has_identity:
+            chunk.fingerprint = chunk.fingerprint or bytes.fromhex(key.fingerprint)
+            chunk.parent = bytes.fromhex(header.parent)
+            chunk.tail = header.is_tail
+            chunk.start = header.start
+            chunk.end = header.end
+            chunk.created_ms = listed.modified_ms
+            chunk.used_ms = now_ms  # The last use is unknown, and a guess that is too early would expire the chunk.
+        recorded_identity = (chunk.fingerprint.hex(), chunk.parent.hex(), chunk.start)
+        if recorded_identity != (key.fingerprint, header.parent, header.start):
+            detail = "another object of the chunk has a different model, parent or start"
+            rejected[key.text] = _Rejection("conflict", detail)
+            continue
+
+        # If the record has an object of this group, that object is not in the bucket any more, so it is replaced.
+        remove_objects(chunk.objects, [stored for stored in chunk.objects if stored.group == key.group])
+        chunk.objects.append(stored_object(key, listed.size))
+        added_by_group[key.group] = key
+    if not added_by_group:
+        return _Additions(added=[], rejected=rejected)
+
+    missing = set(required_groups[chunk.fingerprint.hex()]).difference(stored.group for stored in chunk.objects)
+    if missing:
+        detail = f"the chunk lacks full-attention group {', '.join(sorted(missing))}"
+        for key in added_by_group.values():
+            rejected[key.text] = _Rejection("incomplete", detail)
+        return _Additions(added=[], rejected=rejected)
+    return _Additions(added=list(added_by_group.values()), rejected=rejected)
 
 
 def _unrecorded(record: Record, objects: _Objects) -> _Objects:

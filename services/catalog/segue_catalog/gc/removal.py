@@ -5,22 +5,27 @@ A chunk's `Record` in etcd (`chunks/records.py`) has two lists of objects in the
     chunk.objects    The published objects. The chunk is `published` if there are any.
     chunk.deleting   The objects that are marked for deletion. Lookups ignore them, and workers cannot publish them.
 
-A record `needs_erasing` if it has marked objects, or if it is stored without any object.
+A record `needs_erasing` if it has marked objects, or if it is corrupt and so has no object at all.
 
 Eviction, expiry, purge, repair and the search for orphans decide what to remove, and all use a `Remover` for it:
 
 1. `scan` bumps the tenant's GC version (see below) and reads its chunks, from which the caller builds a `RemovalQueue`.
-2. `remove_next` marks the queued objects for deletion. Marking comes first, so that no lookup returns an object that
+2. `mark_next` marks the queued objects for deletion. Marking comes first, so that no lookup returns an object that
    is gone.
 3. `flush` deletes the marked objects from the bucket, in large batches.
 4. `flush` then erases them from their records. Erasing comes last, so that after a crash the next scan finds the marks
    and finishes the work.
 
-`purge` and `discard` need no queue. They mark their objects directly, and continue at step 3.
+`purge` and `mark_unreferenced` need no queue. They mark their objects directly, in place of steps 1 and 2.
 
-The GC version is an etcd key, and bumping it means rewriting it. A worker's Publish call starts over if the key has
-changed since the call read it. Publish also rewrites the parent of a new chunk, if that parent is older than the key.
-A chunk that gains a child or is used after the bump thus has a newer etcd revision, and step 2 skips it.
+A chunk must stay if it gains a child between steps 1 and 2. The GC version ensures that. It is an etcd key of which
+only the revision matters, and bumping it means rewriting it. For a chunk that was last written at revision 80:
+
+    revision 100   `scan` bumps the GC version. Publish calls that are under way see the change, and start over.
+    revision 101   Publish adds a child. The parent is older than the GC version, so Publish rewrites it as well.
+    later          `mark_next` skips the parent, because its revision, 101, is above the queue's, 100.
+
+Recording a use also rewrites a chunk's record, with the same effect. Only `_UNCONDITIONAL_REASONS` skip no chunk.
 
 The methods that return a `Phase` are async generators, whose bare `yield` lets the caller send a progress message.
 """
@@ -40,17 +45,17 @@ from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.chunks.budget import Usage
 from segue_catalog.chunks.records import Record, decode_chunk, has_object, remove_objects, stored_object, total_size
 from segue_catalog.etcd.transaction import MAX_OPERATIONS
-from segue_catalog.gc.ranking import SHORT_HASH_BYTES, ChunkForest, ShortHashes, short_hash, windows_of
+from segue_catalog.gc.ranking import SHORT_HASH_BYTES, ChunkForest, ShortHashes, short_hash, window_objects
 from segue_catalog.gc.run import Phase, Run
 from segue_catalog.parallel import batched, gather
 
 T = TypeVar("T")
 
-_RECORDS_PER_DELETION = 1_000
+_RECORDS_PER_DELETION = 1_000  # `flush` deletes the objects of this many records together.
 _CONCURRENT_DELETIONS = 4  # The store takes seconds for each.
-_RECORDS_PER_STEP = 200
+_RECORDS_PER_STEP = 200  # The most records that are marked between two progress messages.
 # A chunk that has reached its maximum age or lost an object is removed even if it is in use.
-_UNCONDITIONAL = frozenset({maintenance_pb2.COLLECT_REASON_AGE, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING})
+_UNCONDITIONAL_REASONS = frozenset({maintenance_pb2.COLLECT_REASON_AGE, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING})
 
 
 @dataclass(slots=True)
@@ -81,7 +86,7 @@ class RemovalQueue:
         return self.reason == maintenance_pb2.COLLECT_REASON_SUPERSEDED
 
     def objects_to_remove(self, record: Record) -> Sequence[chunks_pb2.StoredObject]:
-        return windows_of(record.chunk) if self.only_windows else record.chunk.objects
+        return window_objects(record.chunk) if self.only_windows else record.chunk.objects
 
 
 class Remover:
@@ -96,7 +101,7 @@ class Remover:
         self._records = run.records
         # The etcd keys of the records that the next `flush` must process. The dict serves as an ordered set.
         self._to_flush: dict[bytes, None] = {}
-        # By etcd key, the items to report once their objects are deleted.
+        # By etcd key, the `Collected` messages that tell the operator of a removal. They are sent after the deletion.
         self._unreported: defaultdict[bytes, list[maintenance_pb2.Collected]] = defaultdict(list)
 
     async def scan(self, owner: str, decide: Callable[[ChunkForest], T]) -> tuple[int, T]:
@@ -135,62 +140,64 @@ class Remover:
                 await records.usage_counter.correct(owner, published + being_deleted, revision)
             return revision, await asyncio.to_thread(decide, forest)
 
-    async def remove_all(self, queue: RemovalQueue) -> Phase:
-        """Remove all chunks of a queue."""
+    async def mark_all(self, queue: RemovalQueue) -> Phase:
+        """Mark all chunks of a queue for deletion, which empties the queue."""
         while not queue.is_empty:
-            await self.remove_next(queue)
+            await self.mark_next(queue)
             yield
 
-    async def remove_next(self, queue: RemovalQueue, enough: Usage | None = None) -> Usage:
-        """Mark the next few chunks of a queue for deletion, and return the usage that this will free.
+    async def mark_next(self, queue: RemovalQueue, enough: Usage | None = None) -> Usage:
+        """Take the next few chunks off a queue, mark them for deletion, and return the usage that this will free.
 
-        If `enough` is given, in either bytes or chunks, no more chunks are taken than are needed to free that much.
+        `enough` limits the number of chunks. With `Usage(chunks=5)`, at most five are taken. With `Usage(bytes=1000)`,
+        no more are taken than are needed to free 1,000 bytes. A field that is 0 sets no limit.
         """
         enough = enough or Usage()
         batch = queue.short_hashes[:_RECORDS_PER_STEP]
         if enough.chunks:
             batch = batch[: enough.chunks]
+        # These etcd keys end after the short hash. `read` and `update` find the records by that prefix.
         tenant_prefix = self._records.keys.chunk(queue.owner)
         keys = [tenant_prefix + int(number).to_bytes(SHORT_HASH_BYTES) for number in batch]
         if enough.bytes:
-            count = _count_to_free(enough.bytes, queue, await self._records.read(keys))
+            count = _records_needed_to_free(enough.bytes, queue, await self._records.read(keys))
             keys = keys[:count]
 
-        # An unconditional removal can take a parent that is newer than the GC version. A Publish call that is adding a
-        # child does not rewrite such a parent, so it would not notice the removal. Another bump makes it start over.
+        # An unconditional removal also marks a chunk that is newer than the GC version. Publish does not rewrite such a
+        # chunk when it adds a child, and so would not notice that the parent is gone. Another bump makes it start over.
         written = await self._records.update(
             keys,
-            partial(self._mark_queued, queue),
-            bump_gc_version=queue.reason in _UNCONDITIONAL,
+            partial(self._mark_unless_in_use, queue),
+            bump_gc_version=queue.reason in _UNCONDITIONAL_REASONS,
             dry_run=self._run.dry_run,
         )
         queue.short_hashes = queue.short_hashes[len(keys) :]
-        return await self._after_marking(written, queue.reason)
+        return await self._account_and_maybe_flush(written, queue.reason)
 
     async def purge(self, owner: str) -> Phase:
         """Remove all records of a tenant, in the order of their keys."""
 
         def mark(record: Record) -> list[chunks_pb2.StoredObject] | None:
-            return self._mark(record, record.chunk.objects)
+            return self._mark_for_flush(record, record.chunk.objects)
 
         revision = await self._records.etcd.revision()
-        is_empty = True
+        found_records = False
         async for page in self._records.scan(owner):
-            is_empty = False
+            found_records = True
             self._run.totals.chunks_examined += len(page)
             for keys in batched([kv.key for kv in page], _RECORDS_PER_STEP):
                 written = await self._records.update(keys, mark, bump_gc_version=True, dry_run=self._run.dry_run)
-                await self._after_marking(written, maintenance_pb2.COLLECT_REASON_PURGED)
+                await self._account_and_maybe_flush(written, maintenance_pb2.COLLECT_REASON_PURGED)
                 yield
         await self.flush()
 
-        # A purge repeats this method until no record is left. The usage is then reset to zero: if it was too low before
-        # the purge, subtracting the removed chunks has made it negative.
-        if is_empty and not self._run.dry_run:
+        # The caller repeats this method until it finds no record. The tenant's usage is then reset to zero. If it was
+        # too low before the purge, subtracting the removed chunks has made it negative.
+        if not found_records and not self._run.dry_run:
             await self._records.usage_counter.correct(owner, Usage(), revision)
 
-    async def discard(self, sizes: Mapping[ObjectKey, int], reason: maintenance_pb2.CollectReason) -> None:
-        """Remove objects unless a chunk refers to them. `sizes` maps the key of each object to its size in bytes."""
+    async def mark_unreferenced(self, sizes: Mapping[ObjectKey, int], reason: maintenance_pb2.CollectReason) -> None:
+        """Mark those of the objects that no record refers to, the orphans. `sizes` has each object's size in bytes."""
         # An orphan is marked in the record of its chunk, which is created if necessary, so that Publish refuses it.
         # The object keys are grouped by owner id, and then by the etcd key of their chunk.
         by_owner: dict[str, dict[bytes, list[ObjectKey]]] = defaultdict(lambda: defaultdict(list))
@@ -210,11 +217,11 @@ class Remover:
                     misplaced.add(key.text)
                 elif not has_object([*chunk.objects, *chunk.deleting], stored):
                     unreferenced.append(stored)
-            return self._mark(record, unreferenced)
+            return self._mark_for_flush(record, unreferenced)
 
         for objects in by_owner.values():
             written = await self._records.update(list(objects), mark, bump_gc_version=True, dry_run=self._run.dry_run)
-            await self._after_marking(written, reason, whole_chunks=False)
+            await self._account_and_maybe_flush(written, reason, whole_chunks=False)
         await self._run.delete(sorted(misplaced))
 
     async def flush(self) -> None:
@@ -222,9 +229,9 @@ class Remover:
         keys = list(self._to_flush)
         self._to_flush = {}
         if not self._run.dry_run:
-            await gather(map(self._delete, batched(keys, _RECORDS_PER_DELETION)), limit=_CONCURRENT_DELETIONS)
+            await gather(map(self._delete_and_erase, batched(keys, _RECORDS_PER_DELETION)), limit=_CONCURRENT_DELETIONS)
 
-    async def _delete(self, keys: Sequence[bytes]) -> None:
+    async def _delete_and_erase(self, keys: Sequence[bytes]) -> None:
         """Delete the marked objects of the records with these etcd keys, and erase the marks."""
         # The records are read again. Another run may have deleted the objects, and a worker published them anew.
         marked: dict[bytes, dict[str, chunks_pb2.StoredObject]] = {}  # By etcd key, and then by object key.
@@ -250,32 +257,33 @@ class Remover:
         await self._records.update(list(marked), erase)
 
     def _report(self, record_key: bytes, deleted: Sequence[chunks_pb2.StoredObject], refused: frozenset[str]) -> None:
-        """Count a record's deleted objects, and report its removed items.
+        """Count a record's deleted objects, and send its `Collected` messages.
 
-        An item is either one object or the whole chunk. It is not reported if the store `refused` to delete any of it.
+        A message with a `key` stands for that object, and one without for the whole chunk. It is dropped if the store
+        has `refused` to delete any of its objects.
         """
         totals = self._run.totals
         totals.objects_removed += len(deleted)
         totals.bytes_removed += total_size(deleted)
-        for item in self._unreported.pop(record_key, []):
-            is_whole_chunk = not item.key
+        for message in self._unreported.pop(record_key, []):
+            is_whole_chunk = not message.key
             if is_whole_chunk and not refused:
                 totals.chunks_removed += 1
-                self._run.report(item)
-            elif not is_whole_chunk and item.key not in refused:
-                self._run.report(item)
+                self._run.report(message)
+            elif not is_whole_chunk and message.key not in refused:
+                self._run.report(message)
 
-    def _mark_queued(self, queue: RemovalQueue, record: Record) -> list[chunks_pb2.StoredObject] | None:
-        """Mark a queued chunk's objects as `_mark` does, unless the chunk has been used or continued since the scan."""
+    def _mark_unless_in_use(self, queue: RemovalQueue, record: Record) -> list[chunks_pb2.StoredObject] | None:
+        """Call `_mark_for_flush` for a queued chunk, unless it or a descendant has been written since the scan."""
         if not record.published:
             # Another run has marked the chunk, and may crash. Marking nothing still adds the record to the next flush.
-            return self._mark(record, [])
+            return self._mark_for_flush(record, [])
 
         is_changed = record.revision > queue.revision
         has_kept_child = short_hash(record.key[-HASH_BYTES:]) in queue.has_kept_child
         is_in_use = is_changed or has_kept_child
-        if not is_in_use or queue.reason in _UNCONDITIONAL:
-            return self._mark(record, queue.objects_to_remove(record))
+        if not is_in_use or queue.reason in _UNCONDITIONAL_REASONS:
+            return self._mark_for_flush(record, queue.objects_to_remove(record))
 
         if is_changed:
             self._run.totals.raced += 1  # This counts the chunks that were spared because of a write since the scan.
@@ -283,8 +291,10 @@ class Remover:
             queue.has_kept_child.add(short_hash(record.chunk.parent))
         return None
 
-    def _mark(self, record: Record, objects: Sequence[chunks_pb2.StoredObject]) -> list[chunks_pb2.StoredObject] | None:
-        """Mark objects for deletion in memory, and add the record to the next `flush` if it needs erasing.
+    def _mark_for_flush(
+        self, record: Record, objects: Sequence[chunks_pb2.StoredObject]
+    ) -> list[chunks_pb2.StoredObject] | None:
+        """Mark objects for deletion in `record`, which the caller writes, and add the record to the next `flush`.
 
         Returns:
             The objects, or None if there are none, so that the record is not written.
@@ -295,14 +305,14 @@ class Remover:
             self._to_flush[record.key] = None
         return marked or None
 
-    async def _after_marking(
+    async def _account_and_maybe_flush(
         self,
         written: Sequence[tuple[Record, list[chunks_pb2.StoredObject]]],
         reason: maintenance_pb2.CollectReason,
         *,
         whole_chunks: bool = True,
     ) -> Usage:
-        """Prepare the reports for newly marked objects, flush if enough are pending, and return the freed usage.
+        """Prepare the messages for newly marked objects, flush if many are pending, and return the usage to be freed.
 
         Args:
             written: The records, each with the objects that were marked in it.
@@ -313,8 +323,8 @@ class Remover:
         freed = Usage()
         for record, objects in written:
             size = total_size(objects)
-            items = self._unreported[record.key]
-            new_item = partial(
+            messages = self._unreported[record.key]
+            new_message = partial(
                 maintenance_pb2.Collected,
                 reason=reason,
                 fingerprint=record.chunk.fingerprint.hex(),
@@ -323,10 +333,10 @@ class Remover:
             )
             if whole_chunks and not record.published:
                 freed += Usage(bytes=size, chunks=1)
-                items.append(new_item(bytes=size))
+                messages.append(new_message(bytes=size))
             else:
                 freed += Usage(bytes=size)
-                items.extend(new_item(key=record.object_key(stored), bytes=stored.size) for stored in objects)
+                messages.extend(new_message(key=record.object_key(stored), bytes=stored.size) for stored in objects)
             if self._run.dry_run:
                 self._report(record.key, objects, refused=frozenset())
 
@@ -335,10 +345,11 @@ class Remover:
         return freed
 
 
-def _count_to_free(size: int, queue: RemovalQueue, records: Sequence[Record]) -> int:
-    """Return how many of a queue's next records it takes to free `size` bytes, or their number if that is too few."""
+def _records_needed_to_free(wanted_bytes: int, queue: RemovalQueue, records: Sequence[Record]) -> int:
+    """Return how many of a queue's next `records` free `wanted_bytes`, or `len(records)` if all of them free less."""
+    freed_bytes = 0
     for count, record in enumerate(records, start=1):
-        size -= total_size(queue.objects_to_remove(record))
-        if size <= 0:
+        freed_bytes += total_size(queue.objects_to_remove(record))
+        if freed_bytes >= wanted_bytes:
             return count
     return len(records)

@@ -64,7 +64,7 @@ async def repair_tenant(
     before_ms = 0 if fingerprint else run.now_ms
     revision, unreachable = await remover.scan(owner, lambda forest: forest.unreachable(lost, before_ms))
     queue = RemovalQueue(owner, revision, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING, unreachable)
-    async for _ in remover.remove_all(queue):
+    async for _ in remover.mark_all(queue):
         yield "chunks", []
     await remover.flush()
 

@@ -1,54 +1,40 @@
-"""Delete stored responses that are expired, deleted or purged, and the leftovers of background responses.
+"""Delete the stored responses of `/v1/responses` that are expired, deleted or purged, and then their images.
 
 Each public function is a `Phase` of garbage collection or of a purge (`collector.py`): an async generator whose bare
 `yield` lets the caller send a progress message. `run.delete` returns the keys that the store refused to delete.
 
-The phases work on three kinds of object in the bucket:
+The phases work on two kinds of object in the bucket:
 
-    responses/<owner>/<id>                   a stored response of `/v1/responses` (`responses/store.py`)
-    responses/<owner>/<id>.<random>          a spill: the older tokens of a running background response
-    journals/<holder>/<revision>-<random>    a journal: the recent tokens of all responses that one ingress runs
+    responses/<owner>/<id>            a stored response (`responses/store.py`)
+    responses/<owner>/<id>.<random>   a spill: the older tokens of a running background response
 
-An ingress that runs background responses is their leaseholder, with the id `<holder>` (`facts/leaseholders.py`). Its
-pointer is a key in etcd whose value is the object key of its current journal. A new journal is committed like this:
+A background response runs without a connected client, on an ingress that is called its leaseholder. While it runs, it
+has a record in etcd. Deleting it leaves a tombstone there, because a late write of its result can recreate its object.
+The tombstone tells this module to delete the object again. `Leaseholders.locate` reads both records and tombstones.
 
-1. Read the pointer. Suppose that its etcd revision is 41.
-2. Upload the journal as `journals/<holder>/41-<random>`.
-3. Write that object key to the pointer, on condition that the pointer still has revision 41.
-
-A journal that no pointer names is thus either garbage or between steps 2 and 3. To delete it safely, this module first
-rewrites the pointer with the same value. The revision is then no longer 41, so step 3 fails.
-
-Deleting a background response leaves a tombstone in etcd. A late write of the response's result can recreate its
-object, and the tombstone tells this module to delete the object again.
-
-`remove_responses` also deletes the images of prompts (`gc/images.py`). An image is pinned if a stored response may
-refer to it. The catalog cannot see those references, so it divides time into periods of `PIN_PERIOD_MS`, and keeps a
-pinned image while its tenant has any response from a period in which the image was used.
+An image of a prompt is pinned if a stored response may refer to it. The catalog cannot see those references, so it
+divides time into periods of `PIN_PERIOD_MS`. This module notes the periods in which each tenant's responses were
+written, and `gc/images.py` keeps a pinned image while any response remains from a period that its pins cover.
 """
 
 from __future__ import annotations
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from segue.contracts.v1 import background_pb2, maintenance_pb2
+from segue.contracts.v1 import maintenance_pb2
 from segue.s3.client import ListedObject
-from segue_catalog.etcd.transaction import KeyValue, Put, Unchanged
-from segue_catalog.facts.leaseholders import Leaseholders, LeaseholderState, ResponseRef
-from segue_catalog.facts.schema import last_part
+from segue_catalog.facts.leaseholders import Leaseholders, ResponseRef
 from segue_catalog.facts.tenant_bytes import Count
 from segue_catalog.gc.counts import read_counts, recount
 from segue_catalog.gc.images import purge_images, remove_images
 from segue_catalog.gc.run import CONCURRENT_REQUESTS, Phase, Run
 from segue_catalog.images import PIN_PERIOD_MS
 from segue_catalog.parallel import gather
-from segue_catalog.responses.journals import JOURNAL_KEY, JOURNALS_PREFIX, JournalStore
 from segue_catalog.responses.store import RESPONSE_KEY, RESPONSES_PREFIX, response_key
 
-# This exceeds the time that storing a finished response can take.
+# This exceeds the time that a leaseholder can take to store the result of a background response.
 _MAX_FINISH_MS = 300_000
 
 
@@ -71,22 +57,23 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
     leaseholders = Leaseholders(run.etcd, run.keys)
     if purged_owner and not run.dry_run:
         await leaseholders.mark_all_deleted(purged_owner)
-    counts_before = await read_counts(run, run.keys.response_count(purged_owner))
+    # Step 3 compares with these counts to find the bytes written meanwhile. Without an owner, all counts are read.
+    counts_before = await read_counts(run, run.keys.response_byte_count(purged_owner))
 
     # 1. Responses and spills.
-    kept_bytes: Counter[str] = Counter()  # By owner id.
-    periods: defaultdict[str, set[int]] = defaultdict(set)  # By owner id.
+    kept_bytes: Counter[str] = Counter()  # The size of the responses that remain, by owner id.
+    periods: defaultdict[str, set[int]] = defaultdict(set)  # The numbers of the periods, by owner id.
     async for page in run.store.list(f"{RESPONSES_PREFIX}{purged_owner}/" if purged_owner else RESPONSES_PREFIX):
         objects = _parse_page(page)
         run.responses_listed += len(objects)
         if purged_owner:
-            await _prepare_purge(run, leaseholders, page, objects)
-            due = objects
+            await _purge_strays_and_write_tombstones(run, leaseholders, page, objects)
+            to_delete = objects
         else:
-            due = await _find_due(run, leaseholders, objects)
+            to_delete = await _find_garbage(run, leaseholders, objects)
 
-        refused = await run.delete([item.listed.key for item in due])
-        deleted_keys = {item.listed.key for item in due} - refused
+        refused = await run.delete([item.listed.key for item in to_delete])
+        deleted_keys = {item.listed.key for item in to_delete} - refused
         for listed, response, is_spill in objects:
             # The period of a response that was just deleted counts too, so that its images stay until the next run.
             # A new request may be continuing that response's conversation, and need the same images.
@@ -110,7 +97,7 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
     # 3. Byte counts.
     owners_with_data = {owner for owner, size in kept_bytes.items() if size > 0}
     for owner in counts_before.keys() | owners_with_data:
-        await recount(run, run.keys.response_count(owner), kept_bytes[owner], counts_before.get(owner, Count()))
+        await recount(run, run.keys.response_byte_count(owner), kept_bytes[owner], counts_before.get(owner, Count()))
         yield
 
 
@@ -125,27 +112,27 @@ def _parse_page(page: Sequence[ListedObject]) -> list[_ResponseObject]:
     return objects
 
 
-async def _find_due(run: Run, leaseholders: Leaseholders, objects: list[_ResponseObject]) -> list[_ResponseObject]:
-    """Return the expired objects, and the objects that a crash has left behind."""
+async def _find_garbage(run: Run, leaseholders: Leaseholders, objects: list[_ResponseObject]) -> list[_ResponseObject]:
+    """Return the expired objects, the spills of responses that have ended, and the objects of deleted responses."""
     # A running response gets its record in etcd before its first spill, and etcd is read after the listing. A listed
     # spill without such a record therefore belongs to a response that has ended.
     located = await leaseholders.locate([item.response for item in objects])
-    due = []
+    to_delete = []
     for item in objects:
         is_unused_spill = item.is_spill and not located.is_running(item.response)
         has_tombstone = item.response in located.deleted
         is_expired = item.listed.modified_ms + run.policy.response_ms <= run.now_ms
         if is_expired or is_unused_spill or has_tombstone:
-            due.append(item)
-    return due
+            to_delete.append(item)
+    return to_delete
 
 
-async def _prepare_purge(
+async def _purge_strays_and_write_tombstones(
     run: Run, leaseholders: Leaseholders, page: Sequence[ListedObject], objects: list[_ResponseObject]
 ) -> None:
-    """Do the additional work of a purge for one page of the tenant's listing, whose responses and spills are `objects`.
+    """Delete the objects that are neither responses nor spills, and give the newest responses tombstones.
 
-    Any other object in the page is deleted, and the newest responses get tombstones.
+    `page` is a page of the purged tenant's listing, and `objects` are the responses and spills in it.
     """
     run.totals.objects_examined += len(page)
     await run.delete([listed.key for listed in page if not RESPONSE_KEY.fullmatch(listed.key)])
@@ -168,96 +155,3 @@ async def remove_deleted_responses(run: Run) -> Phase:
         if not refused and not run.dry_run:
             await leaseholders.expire_tombstones(list(tombstones.values()))
         yield
-
-
-async def remove_unused_journals(run: Run) -> Phase:
-    """Delete the journals that a crash or an outage left behind."""
-    async for page in run.store.list(JOURNALS_PREFIX):
-        # The pointers are read after the listing, so that they include every listed leaseholder that still exists.
-        pointers = {last_part(kv.key): kv async for found in run.etcd.scan(run.keys.journals) for kv in found}
-        for listed in page:
-            match = JOURNAL_KEY.fullmatch(listed.key)
-            if match and not run.dry_run:
-                await _remove_if_unused(run, match, pointers.get(match["holder"]))
-        yield
-
-
-async def _remove_if_unused(run: Run, journal_key: re.Match[str], pointer: KeyValue | None) -> None:
-    """Delete a journal unless it is committed. `pointer` is None if the journal's leaseholder is gone."""
-    if pointer is not None:
-        if pointer.value.decode() == journal_key.string:
-            return
-        # While the pointer has the revision in the journal's key, the commit may still be under way. The commit is made
-        # to fail, because waiting would not help: an idle leaseholder never changes its pointer.
-        can_be_committed = pointer.mod_revision <= int(journal_key["revision"])
-        if can_be_committed and not await _abort_pending_commits(run, pointer):
-            return
-    await run.delete([journal_key.string])
-
-
-async def purge_journals(run: Run, owner: str) -> Phase:
-    """Remove a purged tenant's tokens from the journals, which also hold the responses of other tenants.
-
-    The purge has already stopped the tenant's responses. An ingress would drop them from its next journal, but it may
-    have crashed, so the journals are rewritten here.
-    """
-    if run.dry_run:
-        return
-    # A journal that is being uploaded right now may still have the tenant's tokens, so it must never be committed.
-    for pointer in [kv async for page in run.etcd.scan(run.keys.journals) for kv in page]:
-        await _abort_pending_commits(run, pointer)
-
-    journals = JournalStore(run.store)
-    async for page in run.store.list(JOURNALS_PREFIX):
-        for listed in page:
-            match = JOURNAL_KEY.fullmatch(listed.key)
-            if not match:
-                continue
-            journal = await journals.read(listed.key)
-            if journal and any(entry.owner == owner for entry in journal.entries.values()):
-                run.totals.objects_examined += 1
-                await _replace_journal(run, journals, match["holder"], listed.key, journal)
-        yield
-
-
-async def _abort_pending_commits(run: Run, pointer: KeyValue) -> bool:
-    """Rewrite a pointer with the same value. Return False if another write has changed it since it was read.
-
-    The new revision makes the commits that are under way fail. The leaseholder then writes another journal.
-    """
-    result = await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, pointer.value)])
-    return result.succeeded
-
-
-async def _replace_journal(
-    run: Run, journals: JournalStore, holder: str, key: str, journal: background_pb2.Journal
-) -> None:
-    """Delete the journal with the object key `key`, but keep the tokens of the responses that are still running."""
-    unused_keys = {key}
-    pointer = await run.etcd.get(run.keys.journal(holder))
-    if pointer:
-        is_current = pointer.value.decode() == key
-        if is_current:  # A copy with only the running responses takes its place.
-            copy_key = await _upload_running_entries(run, journals, pointer, journal)
-            unused_keys.add(copy_key)
-            await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, copy_key.encode())])
-        else:  # The journal is outdated, or is not committed yet.
-            await _abort_pending_commits(run, pointer)
-
-        # Either write can lose to a commit by the leaseholder. The pointer has a new revision whichever write has won,
-        # so neither the journal nor its copy can be committed any more. Only the one that it names now must stay.
-        latest_pointer = await run.etcd.get(pointer.key)
-        if latest_pointer:
-            unused_keys.discard(latest_pointer.value.decode())
-    await journals.remove(unused_keys)
-
-
-async def _upload_running_entries(
-    run: Run, journals: JournalStore, pointer: KeyValue, journal: background_pb2.Journal
-) -> str:
-    """Upload a copy of `journal` with only the running responses. Return its object key, or "" if it would be empty."""
-    responses = [ResponseRef(entry.owner, response_id) for response_id, entry in journal.entries.items()]
-    located = await Leaseholders(run.etcd, run.keys).locate(responses)
-    running_ids = [response.id for response in responses if located.is_running(response)]
-    copy = background_pb2.Journal(entries={response_id: journal.entries[response_id] for response_id in running_ids})
-    return await journals.write(LeaseholderState(pointer, records=()), copy)

@@ -1,7 +1,10 @@
 """The periodic tasks of every catalog process. `Upkeep.run` lists them, and is the service's main loop.
 
 Every process measures etcd and the cache, checks that the cluster owns the bucket, and deletes the objects that workers
-have abandoned. Only the process with the collection lock (`lock.py`) evicts and collects garbage.
+have uploaded but will not publish. Only the process with the collection lock (`lock.py`) runs these two jobs:
+
+    eviction     Removes the least recently used data as soon as there is too much of it.
+    collection   Removes expired data and orphans every `gc_interval_s`.
 
 Each step repeats in an asyncio task of its own, so that a hung object store or a long collection delays no other step.
 
@@ -35,6 +38,7 @@ from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.etcd.transaction import Put
 from segue_catalog.facts.schema import encode_json
 from segue_catalog.gc.collector import Collector
+from segue_catalog.gc.compaction import Compactor
 from segue_catalog.gc.lock import CollectionLock
 from segue_catalog.gc.orphans import OrphanSearch
 from segue_catalog.gc.ownership import BucketOwnership
@@ -44,12 +48,10 @@ from segue_catalog.settings import CatalogSettings
 log = get_logger(__name__)
 
 TICK_S = 2.0
-_COMPACTION_INTERVAL_S = 300.0
-# A burst of writes must not fill a small etcd before its next compaction.
-_COMPACTION_GROWTH_RATIO = 0.1
+# Each collection searches this many of the bucket's objects for orphans, and the next one continues after them.
 _LISTED_OBJECTS_PER_COLLECTION = 100_000
 _COLLECTION_RETRY_S = 300.0
-# After the store has refused an eviction, the next one is delayed by this multiple of the time that it took.
+# If the store refuses an eviction's deletions, the next eviction is delayed by this multiple of the failed one's time.
 _EVICTION_BACKOFF_FACTOR = 10
 
 
@@ -70,7 +72,7 @@ class Upkeep:
 
     Args:
         etcd: A client that does not retry, for the lock and other single requests.
-        records: The chunks' records on a client that retries, because many tenants take hundreds of requests.
+        records: The chunks' records on a client that retries, because reading many tenants takes hundreds of requests.
         now_ms: Returns the Unix time in milliseconds.
     """
 
@@ -96,20 +98,18 @@ class Upkeep:
         self._collector = collector
         self._metrics = metrics
         self._now_ms = now_ms
+        self._compactor = Compactor(etcd)
 
-        # `Publisher.commits` counts the Publish calls that wrote to etcd. This is its value at the last refresh.
+        # `Publisher.commits` counts the Publish calls that wrote to etcd. This is its value at the last check of
+        # the bucket's ownership that succeeded.
         self._commits_at_refresh = 0
-        self._unsaved_cursor: str | None = None  # Where a failed collection has left the search for orphans.
+        # Only a successful collection saves its `orphan_cursor` in etcd. After a failure, the retry continues here.
+        self._cursor_after_failure: str | None = None
 
         # The monotonic times until which each step backs off after a failure.
-        self._collect_after = 0.0
-        self._evict_after = 0.0
-        self._evict_images_after = 0.0
-
-        # The time and etcd's revision at the last compaction, and the lowest use of etcd's quota since.
-        self._compacted_at = time.monotonic()
-        self._revision_to_compact = 0
-        self._lowest_etcd_ratio = 1.0
+        self._collection_backoff_until = 0.0
+        self._eviction_backoff_until = 0.0
+        self._image_eviction_backoff_until = 0.0
 
     async def run(self) -> None:
         """Repeat all steps until cancelled."""
@@ -127,26 +127,14 @@ class Upkeep:
                 tasks.create_task(_repeat(name, step), name=name)
 
     async def measure_etcd(self) -> None:
-        """Read etcd's size, and compact its history as the Kubernetes API server does."""
+        """Read etcd's size, and compact its history if that is due."""
         used_bytes = await self._etcd.used_bytes()
         # The size is None if etcd has raised its alarm for lack of space.
         ratio = 1.0 if used_bytes is None else used_bytes / self._settings.etcd_quota_bytes
         self._budget.etcd_ratio = ratio
         self._metrics.etcd_ratio.set(ratio)
-
-        self._lowest_etcd_ratio = min(self._lowest_etcd_ratio, ratio)
-        has_grown = ratio >= self._lowest_etcd_ratio + _COMPACTION_GROWTH_RATIO
-        is_due = time.monotonic() >= self._compacted_at + _COMPACTION_INTERVAL_S
-        if self._settings.etcd_compaction and (has_grown or is_due):
-            current = await self._etcd.revision()  # It is lower than before if etcd has been restored.
-            # Compaction normally goes up to the revision that was current last time. That keeps one interval of
-            # history, from which watches can resume. After fast growth, all history is discarded.
-            revision = current if has_grown else min(self._revision_to_compact, current)
-            if revision:  # It is 0 in the first interval, when there is no earlier revision yet.
-                await self._etcd.compact(revision)
-            self._compacted_at = time.monotonic()
-            self._lowest_etcd_ratio = ratio
-            self._revision_to_compact = current
+        if self._settings.etcd_compaction:
+            await self._compactor.compact_if_due(ratio)
 
     async def measure_cache(self) -> None:
         """Read the total usage of all tenants, and how late the next collection is."""
@@ -168,8 +156,9 @@ class Upkeep:
         later restored from an older backup, its counter is then behind the bucket's, which reveals the restore.
         """
         commits = self._publisher.commits
+        has_published = commits != self._commits_at_refresh
         try:
-            await self.ownership.refresh(advance=commits != self._commits_at_refresh)
+            await self.ownership.refresh(advance=has_published)
         except BucketNotOwnedError as error:
             if self._budget.owns_bucket:
                 log.error("uploads and garbage collection have stopped", error=str(error))
@@ -185,28 +174,28 @@ class Upkeep:
         """Delete the objects that workers have uploaded but will not publish."""
         keys = frozenset(self._publisher.abandoned)
         if keys:
-            await self._collector.discard(keys)
+            await self._collector.discard_unpublished(keys)
             self._publisher.abandoned -= keys
 
     async def collect_if_due(self) -> None:
         """Run the periodic collection if this process has the lock. Its schedule is in etcd, and survives restarts."""
-        if not self._may_collect or time.monotonic() < self._collect_after:
+        if not self._may_collect or time.monotonic() < self._collection_backoff_until:
             return
         schedule = await self._read_schedule()
         if schedule.overdue_s < 0:
             return
 
         started = time.monotonic()
-        cursor = schedule.orphan_cursor if self._unsaved_cursor is None else self._unsaved_cursor
+        cursor = schedule.orphan_cursor if self._cursor_after_failure is None else self._cursor_after_failure
         search = OrphanSearch(cursor, max_objects=_LISTED_OBJECTS_PER_COLLECTION)
         try:
             totals = await self._collector.collect_periodically(search)
         except BaseException:
-            self._collect_after = time.monotonic() + min(_COLLECTION_RETRY_S, self._settings.gc_interval_s)
-            self._unsaved_cursor = search.cursor
+            self._collection_backoff_until = time.monotonic() + min(_COLLECTION_RETRY_S, self._settings.gc_interval_s)
+            self._cursor_after_failure = search.cursor
             raise
 
-        self._unsaved_cursor = None
+        self._cursor_after_failure = None
         await self._write_schedule(search.cursor)
         log.info(
             "garbage collection finished",
@@ -218,8 +207,12 @@ class Upkeep:
         )
 
     async def evict_while_exceeded(self) -> None:
-        """Evict as soon as the budget is exceeded. Return after a pass that frees nothing, to try again later."""
-        while time.monotonic() >= self._evict_after:
+        """Wait until the budget is exceeded and this process has the lock, evict, and wait again.
+
+        This returns if evicting is useless for now: during a backoff, without ownership of the bucket, or after an
+        eviction that has deleted nothing. `run` calls it again after `TICK_S`.
+        """
+        while time.monotonic() >= self._eviction_backoff_until:
             await self._budget.exceeded.wait()
             await self.lock.held.wait()
             self._budget.exceeded.clear()
@@ -234,19 +227,20 @@ class Upkeep:
             except StoreError as error:
                 if not error.is_outage:  # A refusal usually persists, and each new attempt scans the tenants again.
                     now = time.monotonic()
-                    self._evict_after = now + min(_COLLECTION_RETRY_S, _EVICTION_BACKOFF_FACTOR * (now - started))
+                    backoff_s = min(_COLLECTION_RETRY_S, _EVICTION_BACKOFF_FACTOR * (now - started))
+                    self._eviction_backoff_until = now + backoff_s
                 raise
             if not has_deleted:
                 return
 
     async def evict_images(self) -> None:
-        """Keep each tenant's images outside stored responses below their limit, if this process has the lock."""
-        if self._may_collect and time.monotonic() >= self._evict_images_after:
+        """If this process has the lock, keep each tenant's temporary images below `temporary_image_bytes`."""
+        if self._may_collect and time.monotonic() >= self._image_eviction_backoff_until:
             try:
                 await self._collector.evict_images()
             except StoreError as error:
                 if not error.is_outage:
-                    self._evict_images_after = time.monotonic() + _COLLECTION_RETRY_S
+                    self._image_eviction_backoff_until = time.monotonic() + _COLLECTION_RETRY_S
                 raise
 
     @property

@@ -5,7 +5,7 @@ a lease, and is then their leaseholder, with the id `holder`. This module works 
 
     record    In etcd. It says which leaseholder runs a response (`facts/leaseholders.py`).
     journal   In the bucket. It has an entry with the `recent` tokens of each response of one leaseholder.
-    spill     In the bucket. It has one response's older tokens, those before `recent.start` (`journals.py`).
+    spill     In the bucket. It has one response's older tokens, those before `recent.start`.
     pointer   In etcd. It names a leaseholder's current journal. Changing it to a new journal commits that journal.
 
 A `LeaseholderState` is one leaseholder's `pointer` and `records` as they were read. Its `responses` are the parsed
@@ -19,12 +19,14 @@ records. The leaseholder calls:
 One transaction commits the journal and moves the claimed records, so tokens that were read never change.
 
 Any ingress can `read` the committed tokens, or `cancel` a response.
+
+The module `journals` has functions on a journal in memory, and its `JournalStore` reads and writes the bucket.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -36,7 +38,7 @@ from segue.supervision import run_to_completion
 from segue.token_ids import TOKEN_BYTES
 from segue_catalog.errors import BackgroundConflictError, BackgroundLeaseLostError
 from segue_catalog.etcd.transaction import KeyValue
-from segue_catalog.facts.leaseholders import MAX_CLAIMS, Leaseholders, LeaseholderState, ResponseRef
+from segue_catalog.facts.leaseholders import MAX_CLAIMS, Leaseholders, LeaseholderState, NotRunning, ResponseRef
 from segue_catalog.facts.validation import check_text
 from segue_catalog.parallel import batched, gather
 from segue_catalog.responses import journals
@@ -47,14 +49,18 @@ log = get_logger(__name__)
 
 _MAX_TENANT_BYTES = 1_024
 _MAX_READ_BYTES = 4 << 20  # A reply ends with the output that crosses this size.
-# Even an ingress without capacity claims cancelled responses, so that they end, until their memory reaches this sum.
-_CANCELLED_BYTES = 16 << 20
+# A cancelled response ends only once an ingress has claimed it. Even an ingress without capacity therefore claims such
+# responses, until the `memory_bytes` of its cancelled responses add up to this.
+_MAX_CANCELLED_BYTES = 16 << 20
 
 
 class _Claim(NamedTuple):
-    """Responses to take over from a leaseholder whose lease has ended, and the journal that has their tokens."""
+    """Responses to take over from a leaseholder whose lease has ended, and the journal that has their tokens.
 
-    state: LeaseholderState
+    `chosen` is that leaseholder's state, reduced to the records of these responses.
+    """
+
+    chosen: LeaseholderState
     journal: pb.Journal
 
 
@@ -82,12 +88,13 @@ class BackgroundResponses:
         now_ms: Callable[[], int],
     ) -> None:
         self._leaseholders = leaseholders
-        self._journals = journal_store
+        self._journal_store = journal_store
         self._responses = responses
         self._lease_ttl_s = lease_ttl_s
         self._now_ms = now_ms
 
     async def renew_lease(self, request: pb.RenewBackgroundLeaseRequest) -> pb.RenewBackgroundLeaseResponse:
+        """Renew the caller's lease, or grant a new one if the request has no `holder`."""
         if request.holder:
             holder = request.holder
             ttl_s = await self._leaseholders.renew(request.holder)
@@ -113,12 +120,12 @@ class BackgroundResponses:
 
         # etcd is read first, so that a request during an etcd outage leaves no object in the bucket.
         holder = await self._leaseholders.holder_of(owner, response_id, caller=request.holder)
-        if holder == request.holder:  # This call is a repetition.
+        if holder == request.holder:  # The caller is retrying a call that has succeeded.
             return pb.StartBackgroundResponse(stored=True)
-        if holder is not None:  # It is another leaseholder's id, or "" for a deleted response.
+        if holder is not NotRunning.NO_RECORD:  # Another leaseholder runs the response, or it was deleted.
             raise BackgroundConflictError
 
-        stored = (await self._responses.put(request.response)).stored
+        stored = (await self._responses.put(request.response)).stored  # It is False if storing is disabled.
         if stored:
             record = pb.RunningResponse(owner=owner, id=response_id, tenant=request.tenant, holder=request.holder)
             record.memory_bytes = request.memory_bytes
@@ -130,45 +137,37 @@ class BackgroundResponses:
         return pb.StartBackgroundResponse(stored=stored)
 
     async def sync(self, request: pb.SyncBackgroundRequest) -> pb.SyncBackgroundResponse:
-        """Store a leaseholder's new output and claim responses for it, or raise `BackgroundConflictError`."""
+        """Store a leaseholder's new output, claim responses for it, and return all responses that it must now run.
+
+        Raises:
+            BackgroundConflictError: If the journal could not be committed, or the previous one is gone.
+        """
         state, expired_pointers = await self._leaseholders.read(request.holder)
         previous = await self._read_own_journal(state)
-        held = {response.id: response for response in state.responses}
+        running = {response.id: response for response in state.responses}
+        journal = await self._next_journal(previous, running, request.outputs)
 
-        # The new journal has only the responses that are still running, with their new tokens.
-        journal = pb.Journal()
-        _copy_entries(previous, list(held), journal)
-        for output in request.outputs:
-            if output.id in held:
-                journals.append(journal, output, self._now_ms())
-                journal.entries[output.id].owner = held[output.id].owner
-
-        # The whole journal is rewritten by every call, so older tokens are moved out of it.
-        await gather(
-            self._journals.spill(held[response_id].owner, response_id, journal.entries[response_id], self._now_ms())
-            for response_id in journals.due_for_spill(journal, self._now_ms())
-        )
         # `_commit` may delete these spills. They are listed before the claim, because the spills of claimed responses
         # still belong to the expired leaseholder if the commit fails.
         own_spills = journals.spill_keys(previous) | journals.spill_keys(journal)
 
         claimed = None  # The records that this call takes over, if any.
-        claim = await self._find_claim(expired_pointers, request, list(held.values()))
+        claim = await self._find_claim(expired_pointers, request, list(running.values()))
         if claim:
-            claimed = claim.state
-            held |= {response.id: response for response in claimed.responses}
+            claimed = claim.chosen
+            running |= {response.id: response for response in claimed.responses}
             _copy_entries(claim.journal, [response.id for response in claimed.responses], journal)
 
         if claimed or journal != previous:
-            # The commit outlives the caller's timeout. Otherwise a slow bucket would let no commit succeed.
+            # The commit goes on even if the caller times out. Otherwise no commit would succeed on a slow bucket.
             await run_to_completion(self._commit(state, previous, journal, own_spills, claimed))
 
-        for response in held.values():
+        for response in running.values():
             response.ClearField("holder")  # A leaseholder's id authorizes calls, so replies never include one.
-        return pb.SyncBackgroundResponse(held=held.values())
+        return pb.SyncBackgroundResponse(held=running.values())
 
     async def finish(self, request: pb.FinishBackgroundRequest) -> pb.FinishBackgroundResponse:
-        """Store a finished response and remove its record. Nothing happens unless the caller holds it."""
+        """Store a finished response and remove its record. Nothing happens unless the caller is its leaseholder."""
         owner = request.response.owner
         response_id = request.response.id
         check_response_id(owner, response_id)
@@ -182,28 +181,35 @@ class BackgroundResponses:
         return pb.CancelBackgroundResponse()
 
     async def read(self, request: pb.ReadBackgroundRequest) -> pb.ReadBackgroundResponse:
-        """Return the committed output of running responses."""
+        """Return the committed tokens of running responses, and the ids of those that have ended or were deleted.
+
+        Each of the request's `positions` names a response, and the first token that the caller wants as `start`.
+        """
         for position in request.positions:
             check_response_id(position.owner, position.id)
         responses = [ResponseRef(position.owner, position.id) for position in request.positions]
         located = await self._leaseholders.locate(responses)
+        # `journal_keys` has the object key of the journal of each running response. Many responses share a journal.
         keys = list(set(located.journal_keys.values()))
-        journal_by_key = dict(zip(keys, await gather(map(self._journals.read, keys)), strict=True))
+        journal_by_key = dict(zip(keys, await gather(map(self._journal_store.read, keys)), strict=True))
 
         reply = pb.ReadBackgroundResponse()
         reply_bytes = 0
         in_spills: list[tuple[pb.OutputPosition, pb.JournalEntry]] = []
         for position, response in zip(request.positions, responses, strict=True):
             if not located.is_running(response):
-                ids = reply.deleted_ids if response in located.deleted else reply.ended_ids
-                ids.append(position.id)
+                if response in located.deleted:
+                    reply.deleted_ids.append(position.id)
+                else:
+                    reply.ended_ids.append(position.id)
                 continue
             journal = journal_by_key[located.journal_keys[response]]
             if journal is None or reply_bytes >= _MAX_READ_BYTES:
                 continue  # The journal has just been replaced, or the reply is full. The caller retries.
 
             entry = journal.entries.get(position.id) or pb.JournalEntry()
-            reply_bytes += max(0, journals.stored_tokens(entry.recent) - position.start) * TOKEN_BYTES
+            unread_tokens = max(0, journals.stored_tokens(entry.recent) - position.start)
+            reply_bytes += unread_tokens * TOKEN_BYTES
             if position.start < entry.recent.start:
                 in_spills.append((position, entry))
             else:
@@ -217,19 +223,41 @@ class BackgroundResponses:
     async def _add_output(
         self, reply: pb.ReadBackgroundResponse, position: pb.OutputPosition, entry: pb.JournalEntry
     ) -> None:
-        output = await self._journals.read_output(entry, position.start)
+        """Add an entry's tokens from `position.start` on to `reply`, unless they are in a spill that is gone."""
+        output = await self._journal_store.read_output(entry, position.start)
         if output is not None:
             output.id = position.id
             reply.outputs.append(output)
 
+    async def _next_journal(
+        self, previous: pb.Journal, running: Mapping[str, pb.RunningResponse], outputs: Sequence[pb.Output]
+    ) -> pb.Journal:
+        """Return a new journal with only the `running` responses, which are given by id, and their new `outputs`."""
+        journal = pb.Journal()
+        _copy_entries(previous, list(running), journal)
+        for output in outputs:
+            if output.id in running:
+                journals.append(journal, output, self._now_ms())
+                journal.entries[output.id].owner = running[output.id].owner
+
+        # Every `sync` rewrites the whole journal, so it must stay small. `spill` uploads all tokens of an entry as a
+        # new spill, and changes the entry to name that spill and to have no recent tokens.
+        await gather(
+            self._journal_store.spill(
+                running[response_id].owner, response_id, journal.entries[response_id], self._now_ms()
+            )
+            for response_id in journals.due_for_spill(journal, self._now_ms())
+        )
+        return journal
+
     async def _read_own_journal(self, state: LeaseholderState) -> pb.Journal:
         """Return a leaseholder's committed journal, or raise `BackgroundConflictError` if its object is gone."""
-        journal = await self._journals.read(state.journal_key)
+        journal = await self._journal_store.read(state.journal_key)
         if journal is not None:
             return journal
 
         # If the pointer has changed, another call has replaced the journal. Otherwise the object is lost and nothing
-        # can be appended to it. The lease is then ended, so that a later `_find_claim` lets its responses fail.
+        # can be appended to it. The lease is then ended, and a later `_find_claim` drops its responses.
         current, _ = await self._leaseholders.read(state.holder)
         if current.pointer == state.pointer:
             await self._leaseholders.release(state.holder)
@@ -239,7 +267,7 @@ class BackgroundResponses:
         self,
         expired_pointers: Sequence[KeyValue],
         request: pb.SyncBackgroundRequest,
-        held: Sequence[pb.RunningResponse],
+        running: Sequence[pb.RunningResponse],
     ) -> _Claim | None:
         """Choose responses to take over from one leaseholder whose lease has ended, or return None.
 
@@ -251,21 +279,21 @@ class BackgroundResponses:
         # A random choice keeps the ingresses from all competing for the same responses.
         expired = await self._leaseholders.read_expired(random.choice(expired_pointers))  # noqa: S311
         if not expired.records:
-            await self._journals.remove_all_of(expired.holder)
-            await self._leaseholders.retire(expired)
+            await self._journal_store.remove_all_of(expired.holder)
+            await self._leaseholders.remove_pointer(expired)
             return None
 
-        chosen = _choose_claims(expired, request, held)
+        chosen = _choose_claims(expired, request, running)
         if not chosen.records:
             return None
-        journal = await self._journals.read(chosen.journal_key)
+        journal = await self._journal_store.read(chosen.journal_key)
         if journal is not None:
             return _Claim(chosen, journal)
 
         # Without their tokens the responses fail, because starting again could contradict what readers have seen.
         # The journal may also be gone because another ingress has just claimed the responses. The records have then
-        # changed, so `drop` does nothing and returns False.
-        if await self._leaseholders.drop(chosen):
+        # changed, so `remove_lost` does nothing and returns False.
+        if await self._leaseholders.remove_lost(chosen):
             log.warning("a journal is missing or corrupt, so its responses fail", count=len(chosen.records))
         return None
 
@@ -282,13 +310,13 @@ class BackgroundResponses:
         A successful commit leaves `previous` unused, and a failed one leaves `journal` unused. The unused journal is
         deleted, together with the `own_spills` that the other journal does not refer to.
         """
-        key = await self._journals.write(state, journal)
+        key = await self._journal_store.write(state, journal)
         committed = await self._leaseholders.commit(state, key, claimed)
 
         unused_journal_key = state.journal_key if committed else key
         unused_spills = own_spills - journals.spill_keys(journal if committed else previous)
         with suppress(StoreError):  # Garbage collection deletes what remains.
-            await self._journals.remove([unused_journal_key, *unused_spills])
+            await self._journal_store.remove([unused_journal_key, *unused_spills])
         if not committed:
             raise BackgroundConflictError
 
@@ -297,7 +325,7 @@ class BackgroundResponses:
         response_id = request.response.id
         if request.response.body:
             await self._responses.replace(request.response)
-        await self._leaseholders.remove(request.holder, owner, response_id)
+        await self._leaseholders.remove_finished(request.holder, owner, response_id)
 
         # If the client has deleted the response meanwhile, the write above may have brought its object back.
         located = await self._leaseholders.locate([ResponseRef(owner, response_id)])
@@ -306,29 +334,32 @@ class BackgroundResponses:
 
 
 def _choose_claims(
-    expired: LeaseholderState, request: pb.SyncBackgroundRequest, held: Sequence[pb.RunningResponse]
+    expired: LeaseholderState, request: pb.SyncBackgroundRequest, running: Sequence[pb.RunningResponse]
 ) -> LeaseholderState:
     """Return the responses of an expired leaseholder for which the caller has capacity, cancelled responses first.
 
     The caller has capacity while the `memory_bytes` of its responses add up to less than `request.full_at_bytes`. The
     last claim may cross that limit. If it had to fit, new responses could keep a large one from ever being claimed.
 
-    The sum is computed from the records in `held` rather than reported by the caller, which may have missed the reply
-    with its previous claims.
+    The sum is computed from the records in `running` rather than reported by the caller, which may have missed the
+    reply with its previous claims.
     """
-    held_bytes = sum(response.memory_bytes for response in held)
-    cancelled_bytes = sum(response.memory_bytes for response in held if response.cancelled)
+    running_bytes = sum(response.memory_bytes for response in running)
+    cancelled_bytes = sum(response.memory_bytes for response in running if response.cancelled)
     chosen: list[KeyValue] = []
-    candidates = sorted(zip(expired.records, expired.responses, strict=True), key=lambda pair: not pair[1].cancelled)
+    records_and_responses = list(zip(expired.records, expired.responses, strict=True))
+    cancelled = [(stored, response) for stored, response in records_and_responses if response.cancelled]
+    others = [(stored, response) for stored, response in records_and_responses if not response.cancelled]
 
-    for stored, response in candidates[:MAX_CLAIMS]:
-        has_capacity = len(chosen) < request.max_claims and held_bytes < request.full_at_bytes
-        is_exempt = response.cancelled and cancelled_bytes < _CANCELLED_BYTES
+    for stored, response in (cancelled + others)[:MAX_CLAIMS]:  # More would not fit into one etcd transaction.
+        has_capacity = len(chosen) < request.max_claims and running_bytes < request.full_at_bytes
+        is_exempt = response.cancelled and cancelled_bytes < _MAX_CANCELLED_BYTES
         if not has_capacity and not is_exempt:
             break
         chosen.append(stored)
-        held_bytes += response.memory_bytes
-        cancelled_bytes += response.memory_bytes  # Once a response is not cancelled, none of the later ones is.
+        running_bytes += response.memory_bytes
+        if response.cancelled:
+            cancelled_bytes += response.memory_bytes
     return LeaseholderState(expired.pointer, chosen)
 
 

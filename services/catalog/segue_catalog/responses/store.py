@@ -4,9 +4,10 @@ Each response is one object, `responses/<owner>/<id>`, with two parts. A client 
 
     | length of part 1 (big-endian uint32) | part 1: the body's head | part 2: the rest of the body, and the job |
 
-Each part is a BLAKE3-256 hash followed by a serialized `StoredResponse`. The catalog does not interpret the contents:
-the body is the response with its conversation, its head is the first `head_bytes` of it as the ingress chooses, and the
-job describes how to run a background response.
+Each part is a BLAKE3-256 hash followed by a serialized `StoredResponse`. The catalog does not interpret these fields:
+
+    body   The response with its conversation. Its head is its first `head_bytes`, a number that the ingress chooses.
+    job    The description from which an ingress runs a background response. Other responses have none.
 
 Responses never refer to each other, so they can be deleted in any order. etcd holds only each tenant's total size, so
 they survive the loss of etcd.
@@ -51,9 +52,9 @@ _MAX_JOB_BYTES = 16 << 20
 _RESPONSE_ID = re.compile(r"resp_[0-9a-f]{32}")
 _HASH_BYTES = 32
 _LENGTH_BYTES = 4
-_USUAL_HEAD_BYTES = 64 << 10  # A longer head takes a second read.
+_FIRST_READ_BYTES = 64 << 10  # A longer first part takes a second read.
 _TOMBSTONE_TIMEOUT_S = 0.5
-_MAX_INLINE_BYTES = 1 << 20  # Copying and hashing this much takes about 2 ms.
+_MAX_INLINE_BYTES = 1 << 20  # Copying and hashing this much blocks the event loop for about 2 ms.
 
 
 class _Decoded(NamedTuple):
@@ -86,7 +87,7 @@ class ResponseStore:
         now_ms: Callable[[], int],
     ) -> None:
         self._store = store
-        self._bytes = response_bytes
+        self._response_bytes = response_bytes
         self._leaseholders = leaseholders
         self._retention_ms = retention_ms
         self._now_ms = now_ms
@@ -97,32 +98,32 @@ class ResponseStore:
         if not self._retention_ms:
             return responses_pb2.PutResponseResponse(stored=False)
         # Counting comes first, so that concurrent calls cannot all claim the same free space.
-        used_bytes = await self._bytes.add(request.owner, len(data))  # This is the count before the addition.
+        bytes_before = await self._response_bytes.add(request.owner, len(data))
         try:
-            if request.quota_bytes and used_bytes >= request.quota_bytes:
-                raise QuotaExceededError(used_bytes, request.quota_bytes)
+            if request.quota_bytes and bytes_before >= request.quota_bytes:
+                raise QuotaExceededError(bytes_before, request.quota_bytes)
             await self._store.put(key, data)
         except (QuotaExceededError, StoreError):
-            await self._bytes.add(request.owner, -len(data))
+            await self._response_bytes.add(request.owner, -len(data))
             raise
         return responses_pb2.PutResponseResponse(stored=True)
 
     async def replace(self, request: responses_pb2.PutResponseRequest) -> None:
-        """Overwrite a response, if it still exists. It was within the quota when it was first stored.
+        """Overwrite a background response with its result, if it still exists. The quota is not checked again.
 
-        If this overlaps a deletion or a repetition of itself, the count can be off by the difference between the two
-        sizes until the next collection.
+        If this overlaps a deletion or a retry of the same call, the tenant's byte count can be off by the difference
+        between the old and the new size. The next garbage collection corrects it.
         """
         key, data = await self._encode(request, replaced=True)
         previous = await self._store.stat(key)
         if previous:
             await self._store.put(key, data)
-            await self._bytes.add(request.owner, len(data) - previous.size)
+            await self._response_bytes.add(request.owner, len(data) - previous.size)
 
     async def get(self, request: responses_pb2.GetResponseRequest) -> responses_pb2.GetResponseResponse:
         """Return a response's body and job, or only its head, or raise `UnknownResponseError`."""
         key = response_key(request.owner, request.id)
-        data = await (self._read_head(key) if request.head_only else self._store.read(key))
+        data = await (self._read_first_part(key) if request.head_only else self._store.read(key))
         if data is None:
             raise UnknownResponseError(request.id)
         decoded = await self._decode(key, data, head_only=request.head_only)
@@ -147,22 +148,23 @@ class ResponseStore:
         data = await self._store.read(key)
         if data is None:
             return responses_pb2.DeleteResponseResponse(removed=False)
-        stored = await self._decode(key, data)
+        decoded = await self._decode(key, data)
 
-        if stored and stored.reply.job:  # Only a background response has a job.
-            await self._leaseholders.mark_deleted(request.owner, request.id)
+        if decoded and decoded.reply.job:  # Only a background response has a job.
+            await self._leaseholders.mark_deleted(request.owner, request.id)  # This writes the tombstone.
             async for spills in self._store.list(spill_prefix(request.owner, request.id)):
                 for spill in spills:
                     await self._store.remove(spill.key)
         await self._store.remove(key)
-        await self._bytes.subtract_deleted(request.owner, request.id, len(data))
-        return responses_pb2.DeleteResponseResponse(removed=stored is not None)
+        # Concurrent deletions of one response subtract its size only once.
+        await self._response_bytes.subtract_deleted(request.owner, request.id, len(data))
+        return responses_pb2.DeleteResponseResponse(removed=decoded is not None)
 
     async def usage(self, request: responses_pb2.GetResponseUsageRequest) -> responses_pb2.GetResponseUsageResponse:
         """Return the bytes that count against a tenant's quota."""
         check_owner(request.owner)
         # While storing is disabled, leftover responses must not make the ingress refuse requests.
-        used_bytes = await self._bytes.read(request.owner) if self._retention_ms else 0
+        used_bytes = await self._response_bytes.read(request.owner) if self._retention_ms else 0
         return responses_pb2.GetResponseUsageResponse(used_bytes=used_bytes)
 
     async def _encode(self, request: responses_pb2.PutResponseRequest, *, replaced: bool = False) -> tuple[str, bytes]:
@@ -172,34 +174,34 @@ class ResponseStore:
         job = request.job
         check_at_most("size of body", len(body), MAX_BODY_BYTES)
         check_at_most("size of job", len(job), _MAX_JOB_BYTES)
-        part = partial(responses_pb2.StoredResponse, key=key, stored_ms=self._now_ms(), replaced=replaced)
+        new_part = partial(responses_pb2.StoredResponse, key=key, stored_ms=self._now_ms(), replaced=replaced)
 
         def encode() -> bytes:
-            head = add_checksum(part(body=body[: request.head_bytes]).SerializeToString())
-            rest = add_checksum(part(body=body[request.head_bytes :], job=job).SerializeToString())
-            return b"".join((len(head).to_bytes(_LENGTH_BYTES), head, rest))
+            first = add_checksum(new_part(body=body[: request.head_bytes]).SerializeToString())
+            second = add_checksum(new_part(body=body[request.head_bytes :], job=job).SerializeToString())
+            return b"".join((len(first).to_bytes(_LENGTH_BYTES), first, second))
 
         return key, await _call_inline_or_in_thread(len(body) + len(job), encode)
 
-    async def _read_head(self, key: str) -> bytes | None:
+    async def _read_first_part(self, key: str) -> bytes | None:
         """Return enough of an object's first bytes to contain its first part, or None if the object is missing."""
-        length = _USUAL_HEAD_BYTES
+        length = _FIRST_READ_BYTES
         while True:
-            # Each read starts at the beginning, because a background response is replaced when it ends.
+            # Each read starts at offset 0, because the object may have been replaced since the previous read.
             data = await self._store.read(key, length=length)
             if data is None:
                 return None
-            is_cut_off = len(data) == length and length < _head_end(data)
+            is_cut_off = len(data) == length and length < _first_part_end(data)
             if not is_cut_off:
                 return data
-            length = _head_end(data)
+            length = _first_part_end(data)
 
     async def _decode(self, key: str, data: bytes, *, head_only: bool = False) -> _Decoded | None:
         """Return the response in an object, or None if it is corrupt or expired."""
-        head_end = _head_end(data)
-        parts = [slice(_LENGTH_BYTES, head_end)]
+        first_part_end = _first_part_end(data)
+        parts = [slice(_LENGTH_BYTES, first_part_end)]
         if not head_only:
-            parts.append(slice(head_end, None))
+            parts.append(slice(first_part_end, None))
 
         def decode() -> _Decoded | None:
             reply = responses_pb2.GetResponseResponse()
@@ -220,13 +222,13 @@ class ResponseStore:
         return await _call_inline_or_in_thread(len(data), decode)
 
 
-def _head_end(data: bytes) -> int:
+def _first_part_end(data: bytes) -> int:
     """Return the offset at which an object's first part ends."""
     return _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
 
 
 async def _call_inline_or_in_thread(size: int, work: Callable[[], T]) -> T:
-    """Call `work`, which processes `size` bytes. Large work runs in a thread, so that it does not delay lookups."""
+    """Call `work`, which processes `size` bytes. A large size uses a thread, to keep the event loop free."""
     return await asyncio.to_thread(work) if size > _MAX_INLINE_BYTES else work()
 
 
