@@ -1,12 +1,22 @@
-"""The pydantic models of the content blocks in a Messages request, which `conversation` translates into messages.
+"""The pydantic models of the content blocks and tools in a request to Anthropic's Messages API.
 
-A block that becomes part of a message's content has a `text` attribute. The annotations come from `http.fields` and
-`http.omissions`:
+`anthropic/conversation.py` turns the parsed blocks into chat messages. A block that becomes part of a message's content
+has a `text` attribute. `Body` is a strict, immutable pydantic model. The fields use these annotations:
 
-- `Metadata` is accepted and has no effect. `Ignored` is also named as ignored in a response header.
-- `Items` is a list.
-- `OrOmitted` lets an `omit_*` validator replace a block that Segue cannot serve, such as a PDF, instead of refusing
-  the request. The replacement's `text` is a short note for the model, or empty.
+    Metadata    The field is accepted and has no effect.
+    Ignored     The same, but a response header tells the client that the field was ignored.
+    Items[X]    A list of X.
+
+Clients repeat their history in every request, so refusing one old block would end the conversation. A block that Segue
+cannot serve is therefore replaced with an `Omitted`, whose `text` is a short note for the model. In the type
+
+    Annotated[OrOmitted | TextBlock, omit_other_types("text")]
+
+the validator `omit_other_types` does the replacing, and `OrOmitted` lets its result pass as the field's value:
+
+    {"type": "text", "text": "Hi"}   becomes a `TextBlock`
+    {"type": "audio", ...}           becomes an `Omitted`
+    {"type": "text", "text": 3}      is refused, because it is an invalid block of a served type
 """
 
 from __future__ import annotations
@@ -45,8 +55,9 @@ def join_text(content: str | Iterable[_HasText]) -> str:
 
 
 def join_blocks(blocks: Iterable[_HasText]) -> list[Part]:
-    """Like `join_text`, for blocks that may be images."""
-    return join_parts(list(filter(None, map(part_of, blocks))), "\n\n")
+    """Like `join_text`, for blocks that may be images. Each `Part` of the result is a text or an image."""
+    parts = [part_of(block) for block in blocks]
+    return join_parts([part for part in parts if part], "\n\n")
 
 
 def paragraphs(texts: Iterable[str]) -> str:
@@ -116,8 +127,8 @@ class ToolReferenceBlock(Cacheable):
         return f"The tool {self.tool_name} is available."
 
 
-def _omit_other_blocks(*served: str) -> BeforeValidator:
-    """Omit a block of any other type, and a document that is not plain text."""
+def _omit_other_types_and_files(*served: str) -> BeforeValidator:
+    """Omit a block whose type is not in `served`, and a document that is not plain text, such as a PDF."""
 
     def is_unreadable(block: dict[str, Any]) -> bool:
         match block:
@@ -130,13 +141,15 @@ def _omit_other_blocks(*served: str) -> BeforeValidator:
 
 _ResultBlock = Annotated[
     OrOmitted | Annotated[TextBlock | DocumentBlock | SearchResultBlock | ToolReferenceBlock, _BY_TYPE],
-    _omit_other_blocks("text", "document", "search_result", "tool_reference"),
+    _omit_other_types_and_files("text", "document", "search_result", "tool_reference"),
 ]
 
 
 class ToolResultBlock(Cacheable):
     type: Literal["tool_result"]
     tool_use_id: str
+    # `keep_images` turns image blocks into `ImagePart`s, which the model may see. `object_as_text` accepts a JSON
+    # object in place of the string, and serializes it.
     content: Annotated[str | Items[_ResultBlock], BeforeValidator(object_as_text), BeforeValidator(keep_images)] = ""
     is_error: bool = False
     status: str = ""
@@ -144,9 +157,11 @@ class ToolResultBlock(Cacheable):
 
     @property
     def parts(self) -> list[Part]:
+        """The texts and images that the model gets as the tool's result."""
         parts: list[Part] = [self.content] if isinstance(self.content, str) else join_blocks(self.content)
-        # Chat templates have no flag for a failed call.
-        return join_parts(["Error: ", *parts], "") if self.is_error or self.status == "failed" else parts
+        if self.is_error or self.status == "failed":  # Chat templates have no flag for a failed call.
+            return join_parts(["Error: ", *parts], "")
+        return parts
 
 
 class ToolUseBlock(Cacheable):
@@ -195,14 +210,15 @@ class CustomTool(Cacheable):
     input_examples: Items[dict[str, Any]] = Field(default_factory=list)
     strict: bool = False
     eager_input_streaming: Metadata = None
-    allowed_callers: AllowedCallers = None
+    allowed_callers: AllowedCallers = None  # If it is given, it must include "direct", which means the model.
 
 
 AnyTool = Annotated[OrOmitted | CustomTool, omit_hosted_tools("custom")]
+"""A client's tool, or an omitted hosted tool. That is a tool that Anthropic would run itself, such as web search."""
 
 
 class ChangedTool(Body):
-    """A tool by its name or by its definition. Other types refer to hosted tools."""
+    """The tool in a `ToolChangeBlock`, given by its `name` or its `definition`. It may also be a hosted tool."""
 
     type: str
     name: str = ""
@@ -210,21 +226,23 @@ class ChangedTool(Body):
 
 
 class ToolChangeBlock(Cacheable):
-    """Changes the tools that the model sees (`PromptBody.offered_tools`), and adds nothing to its message."""
+    """Adds a tool to those that the model is offered, or removes one. It adds no text to its message."""
 
     type: Literal["tool_addition", "tool_removal"]
     tool: ChangedTool
     text: ClassVar[str] = ""
 
 
-_SHARED_TYPES = ("text", "compaction", "tool_addition", "tool_removal")
-_SharedBlock = TextBlock | CompactionBlock | ToolChangeBlock
-SystemBlock = Annotated[OrOmitted | Annotated[_SharedBlock, _BY_TYPE], omit_other_types(*_SHARED_TYPES)]
+# The blocks that a message of any role may have. Each list of type names must match the classes beside it.
+_ANY_ROLE_TYPES = ("text", "compaction", "tool_addition", "tool_removal")
+_AnyRoleBlock = TextBlock | CompactionBlock | ToolChangeBlock
+
+SystemBlock = Annotated[OrOmitted | Annotated[_AnyRoleBlock, _BY_TYPE], omit_other_types(*_ANY_ROLE_TYPES)]
 UserBlock = Annotated[
-    OrOmitted | Annotated[_SharedBlock | DocumentBlock | SearchResultBlock | ToolResultBlock, _BY_TYPE],
-    _omit_other_blocks(*_SHARED_TYPES, "document", "search_result", "tool_result"),
+    OrOmitted | Annotated[_AnyRoleBlock | DocumentBlock | SearchResultBlock | ToolResultBlock, _BY_TYPE],
+    _omit_other_types_and_files(*_ANY_ROLE_TYPES, "document", "search_result", "tool_result"),
 ]
 AssistantBlock = Annotated[
-    OrOmitted | Annotated[_SharedBlock | ToolUseBlock | ThinkingBlock | RedactedThinkingBlock, _BY_TYPE],
-    omit_other_types(*_SHARED_TYPES, "tool_use", "thinking", "redacted_thinking"),
+    OrOmitted | Annotated[_AnyRoleBlock | ToolUseBlock | ThinkingBlock | RedactedThinkingBlock, _BY_TYPE],
+    omit_other_types(*_ANY_ROLE_TYPES, "tool_use", "thinking", "redacted_thinking"),
 ]

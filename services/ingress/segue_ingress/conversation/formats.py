@@ -14,6 +14,11 @@ where `head` contains the tool's name:
     </tool_call>
     >>> print(GLM47.spell([("weather", {"city": "Paris"})]))
     <tool_call>weather<arg_key>city</arg_key><arg_value>Paris</arg_value></tool_call>
+    >>> print(MISTRAL_NEMO.spell([("a", {}), ("b", {})]))
+    [TOOL_CALLS][{"name": "a", "arguments": {}}, {"name": "b", "arguments": {}}]
+
+In the last example, `opening` is `[TOOL_CALLS][`, the first `head` is `{"name": "a", "arguments": `, `tail` is `}`,
+`separator` is `, ` and `closing` is `]`.
 
 A marker is a fixed part of a format, such as `<tool_call>`, which a tokenizer may have as a single control token.
 """
@@ -27,9 +32,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 BARE_CALL = '{"name"'
-"""The text by which a grammar recognises a call without a start marker."""
+"""How a call without a start marker begins, in a format that is `bare`."""
 
-_TOKEN = re.compile(r"｜DSML｜|<[^<>\s]+>|\[/?[A-Z_]+\]")
+# The forms that control tokens have: DeepSeek's `｜DSML｜`, `<tool_call>` and `[TOOL_CALLS]`.
+_MARKER = re.compile(r"｜DSML｜|<[^<>\s]+>|\[/?[A-Z_]+\]")
 
 
 @dataclass(frozen=True)
@@ -69,8 +75,8 @@ class TaggedArguments:
     """Arguments as `head value tail` for each parameter. A string is written as it is, and any other value as JSON.
 
     Attributes:
-        head: The text before a value, with `%s` for the parameter's name.
-        tail: The text after a value.
+        head: The text before a value, with `%s` for the parameter's name, such as `<parameter=%s>`.
+        tail: The text after a value: a closing tag such as `</parameter>`, and any line breaks around it.
         string_head: Replaces `head` before a string. Without it, only the tool's schema tells "1" from 1.
     """
 
@@ -85,7 +91,7 @@ class TaggedArguments:
 
     @property
     def opener(self) -> str:
-        """The tag that `closer` closes."""
+        """`closer` without its slash, such as `<parameter>`."""
         return self.closer.replace("/", "", 1)
 
     def spell(self, arguments: dict[str, Any]) -> str:
@@ -106,20 +112,21 @@ class CallFormat:
     Background responses store these fields by name, so they must not be renamed.
 
     Attributes:
-        start_marker: Begins a block of calls in free text.
+        start_marker: The marker by which a block of calls is recognized in free text, such as `[TOOL_CALLS]`.
         end_marker: Ends that block, if the format has one.
         bare: Whether an answer may begin with a call's JSON, without the marker.
-        opening: The text before the first call, which normally includes `start_marker`.
+        opening: All text before the first call, such as `[TOOL_CALLS][`. It normally includes `start_marker`.
         head: The text before a call's arguments, with `%s` for the tool's name. The default is that of Hermes.
         name_prefix: Precedes the tool's name, as a namespace.
-        numbered: Whether a colon and the call's number follow the tool's name.
+        numbered: Whether a colon and the call's number follow the tool's name, as in `functions.weather:0`.
         id_marker: May follow the tool's name, together with an id that is ignored. Grammars leave it out.
         arguments: The notation of the arguments.
         tail: The text after a call's arguments.
         separator: The text between calls, or None if an answer has only one.
         closing: The text after the last call, including any `end_marker`.
         turn_ends: The tokens that end the model's turn, whether or not its configuration lists them.
-        reasoning: The family's markers for reasoning. Without them, the chat template is searched for some.
+        reasoning: The family's markers for reasoning. If it is None, the model's chat template is searched for one of
+            `REASONING_FORMATS`.
         reasoning_recurs: Whether reasoning may begin anywhere in an answer, even if the prompt has closed it.
         channels: Whether an answer is a series of messages whose headers give their kind, as in gpt-oss's Harmony.
         content_opening: The markup that begins an answer's content. Only Harmony has any.
@@ -167,24 +174,30 @@ class CallFormat:
 
 def find_markers(*texts: str) -> list[str]:
     """Return the parts of `texts` that look like control tokens."""
-    markers = [marker for text in texts for marker in _TOKEN.findall(text)]
+    markers = [marker for text in texts for marker in _MARKER.findall(text)]
     # In DeepSeek's tags, such as `</｜DSML｜invoke>`, only the prefix is a token.
     return list(dict.fromkeys("｜DSML｜" if "｜DSML｜" in marker else marker for marker in markers))
 
 
-def _one_call_per_block(start: str, end: str, *, inside: str = "", between: str = "", **fields: object) -> CallFormat:
-    """Describe a format that writes `start inside call inside end` for each call, with `between` between them."""
-    opening = start + inside
-    closing = inside + end
+def _one_call_per_block(start: str, end: str, *, padding: str = "", between: str = "", **fields: object) -> CallFormat:
+    """Describe a format that puts each call between markers of its own. `fields` are further fields of `CallFormat`.
+
+    Two calls are written as `start padding CALL padding end between start padding CALL padding end`.
+    """
+    opening = start + padding
+    closing = padding + end
     blocks = CallFormat(
         start_marker=start, end_marker=end, opening=opening, separator=closing + between + opening, closing=closing
     )
     return replace(blocks, **fields)  # type: ignore[arg-type]
 
 
-def _all_calls_in_one_block(start: str, end: str, *, inside: str = "", **fields: object) -> CallFormat:
-    """Describe a format that writes `start inside call inside call inside end`. All such models reason in `<think>`."""
-    blocks = _one_call_per_block(start, end, inside=inside, separator=inside, reasoning=THINK)
+def _all_calls_in_one_block(start: str, end: str, *, padding: str = "", **fields: object) -> CallFormat:
+    """Describe a format that puts all calls between one pair of markers. `fields` are further fields of `CallFormat`.
+
+    Two calls are written as `start padding CALL padding CALL padding end`. All such models reason in `<think>`.
+    """
+    blocks = _one_call_per_block(start, end, padding=padding, separator=padding, reasoning=THINK)
     return replace(blocks, **fields)  # type: ignore[arg-type]
 
 
@@ -195,7 +208,7 @@ def _dsml(block: str, space: str = "") -> CallFormat:
     return _all_calls_in_one_block(
         f"<{tag}{block}>",
         f"</{tag}{block}>",
-        inside="\n",
+        padding="\n",
         head=f'<{tag}invoke name="%s">\n',
         arguments=TaggedArguments(
             head=f'{parameter}"false">', tail=f"</{tag}parameter>\n", string_head=f'{parameter}"true">'
@@ -208,7 +221,7 @@ THINK = ReasoningFormat("<think>", "</think>")
 REASONING_FORMATS = (THINK, ReasoningFormat("[THINK]", "[/THINK]"))
 """The markers of reasoning for which a chat template is searched."""
 
-HERMES = _one_call_per_block("<tool_call>", "</tool_call>", inside="\n", between="\n", tail="}")
+HERMES = _one_call_per_block("<tool_call>", "</tool_call>", padding="\n", between="\n", tail="}")
 LLAMA3 = CallFormat(
     start_marker="<|python_tag|>", bare=True, head='{"name": "%s", "parameters": ', tail="}", separator="; "
 )
@@ -282,7 +295,7 @@ KIMI_K2 = _all_calls_in_one_block(
 MINIMAX_M2 = _all_calls_in_one_block(
     "<minimax:tool_call>",
     "</minimax:tool_call>",
-    inside="\n",
+    padding="\n",
     head='<invoke name="%s">\n',
     arguments=TaggedArguments('<parameter name="%s">', "</parameter>\n"),
     tail="</invoke>",

@@ -17,8 +17,17 @@ matches the empty text. The `LarkBuilder` gives names to rules and terminals, an
     text_without(end)     Free text that stops before `end`.
     followed_by(x, end)   The terminal `x` and then the fixed text `end`.
 
-A `Branch` is the part of a schema that has one JSON `type`. All of its `schemas` apply at once, so `keyword(name)` is a
-list with the keyword's value in each of them. Its `values` are those of an `enum` or `const`, or None without these.
+For Gemma 4, an object with one required string `city` gives these lines. `<[52]>` is the token of its quote, `<|"|>`.
+
+    v0: "{" T0 v1 "}"
+    T0: ("city") ":"
+    v1: r1 T2 r1
+    r1: <[52]>
+    T2: TEXT
+
+A `Branch` is the part of a schema that has one JSON `type`, so `{"type": ["string", "null"]}` has two. Through `allOf`
+or `$ref`, several `schemas` can apply to a branch at once. `keyword("minLength")` therefore returns a list, such as
+`[1, 5]`, or `[]` if no schema has it. Its `values` are those of an `enum` or `const`, or None without these.
 
 `TaggedArguments` write a parameter as `head value tail`. The tail is the `closer`, such as `</parameter>`, with any
 line breaks around it. A format that has a `string_head` uses it in place of `head` before a string.
@@ -29,7 +38,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
 from typing import NamedTuple
 
 from llguidance import regex_to_lark
@@ -37,17 +45,18 @@ from llguidance import regex_to_lark
 from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.formats import JsonArguments, TaggedArguments
 from segue_ingress.grammars.branches import Branch, branches, extract
-from segue_ingress.grammars.lark import LarkBuilder, quote
+from segue_ingress.grammars.lark import LarkBuilder, quantifier, quote
 from segue_ingress.grammars.schemas import Json, prepare_parameters
 from segue_ingress.grammars.string_formats import STRING_FORMATS
-from segue_ingress.parsing.nesting import AFTER_MENTION, TAG_END
+from segue_ingress.grammars.tagged_strings import tagged_string_regex
 from segue_ingress.parsing.value_types import parameter_types
 
-_KEY_CHARACTER = r"""[^\s\x00-\x1f<>"':,{}\[\]]"""
-_PLAIN_KEY = f"{_KEY_CHARACTER}( ?{_KEY_CHARACTER})*"  # A name that needs no quotes.
-_TAG_KEY = re.compile(r"""(?!\s)[^<>"\n]{1,256}(?<![\s'])""")  # A name that the parser can read back from a tag.
+_NAME_CHARACTER = r"""[^\s\x00-\x1f<>"':,{}\[\]]"""
+_UNQUOTED_NAME = f"{_NAME_CHARACTER}( ?{_NAME_CHARACTER})*"  # A name that needs no quotes.
+_NAME_IN_TAG = re.compile(r"""(?!\s)[^<>"\n]{1,256}(?<![\s'])""")  # A name that the parser can read back from a tag.
 _ESCAPES_AND_CLASSES = re.compile(r"\\.|\[(?:\\.|[^\]])*\]")  # Within these, ^ and $ are no anchors.
 _UNENFORCED_KEYWORDS = {"patternProperties", "minProperties", "maxProperties"}
+# By JSON type, the texts that the parser of tagged arguments reads as such a value, and how arrays and objects begin.
 _SCALARS = {
     "number": r"/-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?/",
     "boolean": "/true|false|True|False/",
@@ -63,7 +72,7 @@ class _Members(NamedTuple):
     required: bool
 
 
-class _ValueKey(NamedTuple):
+class _RuleKey(NamedTuple):
     """Identifies the rule for a schema.
 
     Attributes:
@@ -90,7 +99,7 @@ class ArgumentGrammar:
         self._root = Json()
         self._tool_count = 0
 
-        self._values: dict[_ValueKey, str | None] = {}  # The results of `_value`.
+        self._value_rules: dict[_RuleKey, str | None] = {}  # The results of `_raw_json_value`.
 
     def arguments(self, source: JsonSchema) -> str:
         """Return the expression for one tool's arguments.
@@ -103,117 +112,127 @@ class ArgumentGrammar:
         self._tool_count += 1
         match self._notation:
             case TaggedArguments() as tags:
-                expression = self._either(self._tagged(tags, branch) for branch in branches(self._root, self._root))
+                root_branches = branches(self._root, self._root)
+                expression = self._either(self._tagged_arguments(tags, branch) for branch in root_branches)
             case JsonArguments(raw_quote=""):
                 expression = self._lark.subgrammar({"json_schema": self._root})
             case JsonArguments(raw_quote):
-                expression = self._value(raw_quote, self._root)
+                expression = self._raw_json_value(raw_quote, self._root)
         if expression is None:
             raise ValueError("no arguments can match it")
         return expression
 
-    def _tagged(self, tags: TaggedArguments, branch: Branch) -> str | None:
+    def _tagged_arguments(self, tags: TaggedArguments, branch: Branch) -> str | None:
         """Return the expression for arguments with a tag for each parameter."""
 
-        def parameter(name: str | None, key: str, schema: object) -> str | None:
-            if name is not None and not _TAG_KEY.fullmatch(name):
+        def parameter(name: str | None, name_terminal: str, schema: object) -> str | None:
+            if name is not None and not _NAME_IN_TAG.fullmatch(name):
                 if name in branch.required:
                     raise ValueError(f"the model's format cannot spell the parameter name {name!r}")
                 return None
-            return self._tagged_parameter(tags, name, key, schema)
+            return self._tagged_parameter(tags, name, name_terminal, schema)
 
         members = self._members(branch, branch.names, parameter, separator="")
         # A template that joins parameters with newlines leaves an empty line if there are none.
         return members if branch.required else self._either([members, quote("\n")])
 
-    def _tagged_parameter(self, tags: TaggedArguments, name: str | None, key: str, schema: object) -> str | None:
-        """Return the expression for one parameter with its tags. `key` is the terminal for its name."""
-        options = list(branches(schema, self._root))
-        texts = [self._tagged_string(option, tags) for option in options if option.type == "string"]
+    def _tagged_parameter(
+        self, tags: TaggedArguments, name: str | None, name_terminal: str, schema: object
+    ) -> str | None:
+        """Return the expression for one parameter with its tags. `name` is None for an undeclared parameter."""
+        schema_branches = list(branches(schema, self._root))
+        string_terminals = [self._tagged_string(branch, tags) for branch in schema_branches if branch.type == "string"]
+        other_branches = [branch for branch in schema_branches if branch.type != "string"]
 
         # Unless the tag says which values are strings, the parser infers the type from the text and the schema.
         infers_type = not tags.string_head
-        if infers_type and any(not option.schemas for option in options):
-            options = []  # A branch without schemas allows any value, so the free text in `texts` covers all types.
+        allows_any_value = any(not branch.schemas for branch in schema_branches)
+        if infers_type and allows_any_value:
+            other_branches = []  # The string is then free text, which covers the values of all other types too.
         elif infers_type:
             parsed_types = parameter_types(name or "", self._source.schema)
-            texts = [self._unlike(text, parsed_types, tags.tail) for text in texts]
+            string_terminals = [self._without_other_types(text, parsed_types, tags.tail) for text in string_terminals]
 
-        string = self._either(self._lark.followed_by(text, tags.tail) for text in texts)
-        other = self._either(self._json(option, python=infers_type) for option in options if option.type != "string")
+        string_and_tail = self._either(self._lark.followed_by(text, tags.tail) for text in string_terminals)
+        other_value = self._either(self._standard_json(branch, python=infers_type) for branch in other_branches)
         tail = self._lark.rule(self._lark.spell(tags.tail))
         forms = []
-        if string:
-            forms.append(f"{self._head(tags.string_head or tags.head, key)} {string}")
-        if other:
-            forms.append(f"{self._head(tags.head, key)} {other} {tail}")
+        if string_and_tail:
+            forms.append(f"{self._opening_tag(tags.string_head or tags.head, name_terminal)} {string_and_tail}")
+        if other_value:
+            forms.append(f"{self._opening_tag(tags.head, name_terminal)} {other_value} {tail}")
         return self._either(forms)
 
     def _tagged_string(self, branch: Branch, tags: TaggedArguments) -> str:
         """Return the terminal for a string that the tail of `tags` follows."""
-        if self._lark.has_token(tags.closer):
-            return self._string(branch, self._lark.text_without(tags.tail))
+        if self._lark.has_token(tags.closer):  # A token marks the end of the string, so no regular expression has to.
+            return self._restricted_string(branch, self._lark.text_without(tags.tail))
 
         is_restricted = branch.values is not None or any(map(branch.keyword, ("pattern", "format", "maxLength")))
         is_free_text = not is_restricted and max(branch.keyword("minLength"), default=0) <= 1
-        regex = _string_regex(tags, holds_tags=is_free_text)
-        return self._string(branch, self._lark.terminal(f"/{regex}/"))
+        regex = tagged_string_regex(tags, may_contain_tags=is_free_text)
+        return self._restricted_string(branch, self._lark.terminal(f"/{regex}/"))
 
-    def _head(self, head: str, key: str) -> str:
-        """Return the expression for a parameter's opening tag, with the terminal `key` in place of `%s`."""
+    def _opening_tag(self, head: str, name_terminal: str) -> str:
+        """Return the expression for a parameter's opening tag, with `name_terminal` in place of `%s`."""
         before, after = head.split("%s")
-        return f"{self._lark.rule(self._lark.spell(before))} {self._lark.followed_by(key, after)}"
+        return f"{self._lark.rule(self._lark.spell(before))} {self._lark.followed_by(name_terminal, after)}"
 
-    def _unlike(self, text: str, types: frozenset[str], tail: str) -> str:
+    def _without_other_types(self, text: str, types: frozenset[str], tail: str) -> str:
         """Restrict a terminal to the strings that the parser does not take for a value of another of `types`.
 
         If numbers are allowed, for example, the text `3` is a number and so must not be generated as a string. Text
         that only begins like such a value is left out as well, because the greedy lexer could not go back to the value.
         """
+        # A scalar is excluded alone, and also with the first character of the tail and any text after it.
         others = [f"{_SCALARS[name]} ({quote(tail[0])} TEXT)?" for name in sorted(types & _SCALARS.keys())]
         others += [f"{_BRACKETS[name]} TEXT" for name in sorted(types & _BRACKETS.keys())]
-        return f"({text}) & ~{self._lark.terminal(' | '.join(others))}" if others else text
+        if not others:
+            return text
+        excluded = self._lark.terminal(" | ".join(others))
+        return f"({text}) & ~{excluded}"
 
-    def _value(self, raw_quote: str, schema: object) -> str | None:
+    def _raw_json_value(self, raw_quote: str, schema: object) -> str | None:
         """Return the rule for a value in JSON with raw strings, or None if no value can match."""
         text = json.dumps(schema)
-        key = _ValueKey(text, self._source.strict, tool_number=self._tool_count if '"$ref"' in text else 0)
-        if key not in self._values:
-            name = f"v{len(self._values)}"
-            self._values[key] = name  # The name is recorded before the rule is built, since a schema may be recursive.
-            options = [self._branch(raw_quote, branch) for branch in branches(schema, self._root)]
+        key = _RuleKey(text, self._source.strict, tool_number=self._tool_count if '"$ref"' in text else 0)
+        if key not in self._value_rules:
+            name = f"v{len(self._value_rules)}"
+            # The name is recorded before the rule is built, since a schema may be recursive.
+            self._value_rules[key] = name
+            options = [self._raw_json_branch(raw_quote, branch) for branch in branches(schema, self._root)]
             expression = self._either(options)
             if expression:
                 self._lark.define(name, expression)
             else:
-                self._values[key] = None
-        return self._values[key]
+                self._value_rules[key] = None
+        return self._value_rules[key]
 
-    def _branch(self, raw_quote: str, branch: Branch) -> str | None:
+    def _raw_json_branch(self, raw_quote: str, branch: Branch) -> str | None:
         """Return the expression for the values of one branch in JSON with raw strings, or None if none can match."""
 
         def quoted(text: str) -> str:
             return f"{self._lark.rule(self._lark.spell(raw_quote))} {self._lark.followed_by(text, raw_quote)}"
 
-        def member(name: str | None, key: str, schema: object) -> str | None:
-            plain = name is None or re.fullmatch(_PLAIN_KEY, name)
-            head = self._lark.followed_by(key, ":") if plain else f'{quoted(key)} ":"'
-            value = self._value(raw_quote, schema)
+        def member(name: str | None, name_terminal: str, schema: object) -> str | None:
+            is_unquoted = name is None or re.fullmatch(_UNQUOTED_NAME, name)
+            head = self._lark.followed_by(name_terminal, ":") if is_unquoted else f'{quoted(name_terminal)} ":"'
+            value = self._raw_json_value(raw_quote, schema)
             return f"{head} {value}" if value else None
 
         match branch.type:
             case "string":
-                return quoted(self._string(branch, self._lark.text_without(raw_quote)))
+                return quoted(self._restricted_string(branch, self._lark.text_without(raw_quote)))
             case "object":
                 # The chat template sorts keys in this way, both in calls and in the definitions of tools.
                 members = self._members(branch, sorted(branch.names, key=str.lower), member, separator='","')
-                return members and f'"{{" {members} "}}"'
+                return '"{" ' + members + ' "}"' if members else None
             case "array":
-                items = self._items(raw_quote, branch)
-                return items and f'"[" {items} "]"'
-        return self._json(branch, python=False)
+                items = self._raw_json_items(raw_quote, branch)
+                return f'"[" {items} "]"' if items else None
+        return self._standard_json(branch, python=False)
 
-    def _items(self, raw_quote: str, branch: Branch) -> str | None:
+    def _raw_json_items(self, raw_quote: str, branch: Branch) -> str | None:
         """Return the expression for the items of an array, without its brackets."""
         minimum = max(branch.keyword("minItems"), default=0)
         maximum = min(branch.keyword("maxItems"), default=None)
@@ -221,23 +240,25 @@ class ArgumentGrammar:
         # The first `tuple_length` items have schemas of their own. Collect those, and then one that stands for all
         # further items. The array must end before an item that no value can match.
         items: list[str] = []
+        further_item = None
         for index in range(branch.tuple_length + 1):
             is_allowed = maximum is None or index < maximum
-            item = self._value(raw_quote, branch.item(index)) if is_allowed else None
+            item = self._raw_json_value(raw_quote, branch.item(index)) if is_allowed else None
             if not item:
                 maximum = index
                 break
             items.append(f'"," {item}' if index else item)
+            if index == branch.tuple_length:
+                further_item = item
         if maximum is not None and maximum < minimum:
             return None
 
         # Nest them from the end, so that the array may end after any optional item. A tuple of one `a`, further items
         # `b`, a minimum of 1 and a maximum of 5 give `a ("," b ("," b){0,3})?`.
         expression = ""
-        if len(items) > branch.tuple_length and maximum != len(items):
-            # `item` is still the last one that was collected, which stands for all further items.
-            repetitions = _repeat(minimum - len(items), None if maximum is None else maximum - len(items))
-            expression = f'("," {item}){repetitions}'
+        if further_item is not None and maximum != len(items):
+            repetitions = quantifier(minimum - len(items), None if maximum is None else maximum - len(items))
+            expression = f'("," {further_item}){repetitions}'
         for index in reversed(range(len(items))):
             expression = self._lark.rule(f"{items[index]} {expression}")
             if index >= minimum:
@@ -256,8 +277,8 @@ class ArgumentGrammar:
         Args:
             branch: The object's schema.
             names: Its properties, in the order in which they are written. Any others come last.
-            member: Returns the expression for a member, if it can exist. It receives the name, which is None for
-                other properties, a terminal for the name, and the value's schema.
+            member: Returns the expression for a member, if it can exist. It receives the name, a terminal for the
+                name, and the value's schema. The name is None for the undeclared properties, which may have any name.
             separator: The expression between members.
         """
         unenforced = [keyword for keyword in sorted(_UNENFORCED_KEYWORDS) if branch.keyword(keyword)]
@@ -274,7 +295,8 @@ class ArgumentGrammar:
                 return None
 
         # Additional properties may have any name but the declared ones.
-        other_name = f"/{_PLAIN_KEY}/ & /.{{1,256}}/" + "".join(f" & ~{quote(name)}" for name in names)
+        name_conditions = [f"/{_UNQUOTED_NAME}/", "/.{1,256}/", *(f"~{quote(name)}" for name in names)]
+        other_name = " & ".join(name_conditions)
         other = member(None, other_name, branch.member(None))
         if other:
             members.append(_Members(f"{other} ({separator} {other})*", required=False))
@@ -303,21 +325,21 @@ class ArgumentGrammar:
             expression = self._lark.rule(f"{expression} | {last}")
         return _Members(expression, required=left.required or right.required)
 
-    def _string(self, branch: Branch, text: str) -> str:
-        """Return the terminal for the raw strings that also match the terminal `text`."""
+    def _restricted_string(self, branch: Branch, text: str) -> str:
+        """Restrict the terminal `text` to the strings that have a branch's values, pattern, format and length."""
         parts = [text]
         if branch.values is not None:
             parts.append(f"({' | '.join(map(quote, branch.values))})")
-        parts += map(_search, branch.keyword("pattern"))
+        parts += map(_containing_match, branch.keyword("pattern"))
         formats = branch.keyword("format")
         parts += [self._lark.terminal(f"/{regex}/") for name, regex in STRING_FORMATS.items() if name in formats]
         minimum = max(branch.keyword("minLength"), default=0)
         maximum = min(branch.keyword("maxLength"), default=None)
         if minimum or maximum is not None:
-            parts.append(f"/(?s:.{_repeat(minimum, maximum)})/")
+            parts.append(f"/(?s:.{quantifier(minimum, maximum)})/")
         return " & ".join(parts)
 
-    def _json(self, branch: Branch, *, python: bool) -> str:
+    def _standard_json(self, branch: Branch, *, python: bool) -> str:
         """Return the expression for a value in JSON. With `python`, the constants True, False and None match too."""
         if branch.type not in ("boolean", "null"):
             return self._lark.subgrammar({"json_schema": extract(branch, self._root)})
@@ -333,66 +355,10 @@ class ArgumentGrammar:
         return possible[0] if possible else None
 
 
-@cache
-def _string_regex(tags: TaggedArguments, *, holds_tags: bool) -> str:
-    """Return llguidance's regular expression for a string whose closing tag is plain text.
-
-    A grammar cannot look ahead, so it needs a simple rule for where the string ends:
-
-    1. The tail, such as `</parameter>` and a line break, ends the string if "<" follows it.
-    2. The exception is a closing tag that closes an element which the string has opened at the start of a line or after
-       another tag. The expression can continue past such a tag, and the greedy lexer then does.
-
-    The parser follows the same rule, in `parsing.value_end.ValueEndFinder.copy_under_grammar`.
-
-    The expression has no complement, with which llguidance would exceed its limits in the middle of a file.
-
-    Args:
-        tags: The notation.
-        holds_tags: Whether the string may contain its own tags. That expression is too large to be intersected with a
-            length or a pattern.
-    """
-    name = tags.opener[1:-1]  # For example "parameter".
-    closer = tags.closer.replace("/", r"\/")
-    if not (holds_tags and tags.tail.endswith("\n")):
-        # Any text in which no "<" begins `<name` or `</name`.
-        return rf"[^<]*(<([^<\/{name[0]}][^<]*|\/{_unless(name)}|{name[0]}{_unless(name[1:])})?)*"
-
-    # Tags other than the closing tag, each with the text after it.
-    other_tags = rf"(<([^<\/][^<]*|\/{_unless(f'{name}>')})?)*"
-    # A whole nested element, from its opening tag to its closing tag. `TAG_END` is a tag's attributes and its ">". A
-    # tag is only mentioned, and opens no element, if one of `AFTER_MENTION`, such as a quote, follows it.
-    element = rf"([ \t]*<{name}{TAG_END}([^<{AFTER_MENTION}][^<]*)?{other_tags}{closer})"
-    # The places where a closing tag does not end the string:
-    inner_closers = [
-        # It closes an element that begins a line or follows a tag.
-        rf"[\n>]{element}+",
-        # An element or ordinary text follows it, instead of a line break and "<".
-        rf"{closer}((\n?[ \t>]|\n\n){element}+|[^\n<]|\n[^<])",
-    ]
-    if tags.tail.startswith("\n"):
-        # It lacks the line break that the format puts before it.
-        inner_closers.append(rf"[^\n<]{closer}{element}*")
-    return f"{element}*([^<]*{other_tags}({'|'.join(inner_closers)}))*[^<]*{other_tags}"
-
-
-def _unless(word: str) -> str:
-    """Return a regular expression for text without "<" that does not begin with `word`."""
-    differs_now = f"[^<{word[0]}][^<]*"
-    if len(word) == 1:
-        return f"({differs_now})?"
-    return f"({differs_now}|{word[0]}{_unless(word[1:])})?"
-
-
-def _repeat(minimum: int, maximum: int | None) -> str:
-    """Return a quantifier such as `{1,3}` or `{1,}`."""
-    return f"{{{max(int(minimum), 0)},{'' if maximum is None else int(maximum)}}}"
-
-
-def _search(pattern: str) -> str:
+def _containing_match(pattern: str) -> str:
     """Return a terminal for text in which a schema's pattern finds a match."""
-    anchors = _ESCAPES_AND_CLASSES.sub("", pattern)
-    regex = f"/(?:{regex_to_lark(pattern, 'dw')})/"
-    before = "" if "^" in anchors else "TEXT "
-    after = "" if "$" in anchors else " TEXT"
-    return f"({before}{regex}{after})"
+    unescaped = _ESCAPES_AND_CLASSES.sub("", pattern)
+    regex = regex_to_lark(pattern, use_ascii="dw")  # As in JSON Schema, `\d` and `\w` then match only ASCII.
+    before = "" if "^" in unescaped else "TEXT "
+    after = "" if "$" in unescaped else " TEXT"
+    return f"({before}/(?:{regex})/{after})"

@@ -1,24 +1,42 @@
-"""Build the llguidance grammar of an answer (https://github.com/guidance-ai/llguidance/blob/main/docs/syntax.md).
+r"""Build the llguidance grammar of an answer (https://github.com/guidance-ai/llguidance/blob/main/docs/syntax.md).
 
-`compiler_process` calls `build_grammar` with an `OutputPlan`. The grammar is optional reasoning, followed by one of:
+`compiler_process` calls `build_grammar` with an `OutputPlan`, which describes the answer that a request allows. The
+grammar is optional reasoning, followed by one of these:
 
-    the plan is `fully_constrained`   calls, or content in the output format
-    it only has strict tools          free text, in which the start marker of a call switches to that tool's schema
+    The request demands a call (`plan.forced`).             Only calls.
+    It has an output format (`plan.constraint`).            Content in that format, or calls if there are tools.
+    It has neither, but some tool's schema is strict.       Free text, in which a start marker leads into calls.
 
-The functions here return expressions in llguidance's dialect of Lark, and add the rules that those need to a
-`LarkBuilder`. Only syntax that llguidance 1.7 understands is used, because vLLM pins that version. Each schema, and a
-client's own grammar, is a separate subgrammar, so that its `$ref`s and rule names cannot collide with others.
+The plan's `CallFormat` writes calls as `opening head arguments tail {separator head arguments tail} closing`. A marker
+is a part of these texts that the tokenizer may have as a single token, such as `<tool_call>`.
+
+               Hermes                            Mistral NeMo
+    opening    <tool_call>\n                     [TOOL_CALLS][
+    head       {"name": "%s", "arguments":       the same; `%s` is the tool's name
+    tail       }                                 }
+    separator  \n</tool_call>\n<tool_call>\n     a comma and a space
+    closing    \n</tool_call>                    ]
+
+This is the grammar that demands Hermes calls of a tool `weather`, in llguidance's dialect of Lark. `<[900]>` and
+`<[901]>` are the token ids of the two markers, and `@g0` is a subgrammar with the tool's JSON schema:
+
+    start: r3
+    TEXT: /(?s:.*)/
+    r1: ("{" "\"name\"" ": " "\"weather\"" ", " "\"arguments\"" ": " @g0) "}"
+    r2: <[900]> "\n" r1 ("\n" <[901]> "\n" <[900]> "\n" r1){0,15} "\n" <[901]>
+    r3: r2 "\n"?
+
+The functions here return expressions, which are the right-hand sides of such lines. A `LarkBuilder` collects the lines:
 
     lark.rule(x), lark.terminal(x)   Name an expression. A terminal is a regular expression that matches one lexeme.
-    lark.spell(text)                 Exactly this text, with token ids for markers such as `<tool_call>`.
+    lark.spell(text)                 Exactly this text, with token ids for its markers.
     lark.text_without(end)           Free text that stops before `end`. `TEXT` is any text without special tokens.
-    lark.text_with_tokens(end)       Free text mixed with other special markers. It is empty or ends with such a marker.
+    lark.text_with_tokens(end)       Free text with special tokens other than `end`, up to the last such token.
     lark.followed_by(x, end)         The terminal `x` and then the fixed text `end`.
     x & y, ~x                        The intersection of two terminals, and the negation of one.
 
-A `CallFormat` writes calls as `opening head arguments tail {separator head arguments tail} closing`. If it is `bare`,
-an answer may begin with a call's JSON without the start marker. If it has `channels`, it is gpt-oss's Harmony, whose
-answer is a series of messages with headers.
+Only syntax that llguidance 1.7 understands is used, because vLLM pins that version. Each schema, and a client's own
+grammar, is a separate subgrammar, so that its `$ref`s and rule names cannot collide with others.
 """
 
 from __future__ import annotations
@@ -32,14 +50,18 @@ from segue_ingress.conversation.constraints import Choice, Constraint, Grammar, 
 from segue_ingress.conversation.formats import BARE_CALL
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.grammars.argument_grammar import ArgumentGrammar
-from segue_ingress.grammars.lark import LarkBuilder, quote
+from segue_ingress.grammars.lark import LarkBuilder, quantifier, quote
 from segue_ingress.grammars.schemas import Json, prepare_schema
 
 MAX_CALLS = 16
 """The most calls in one constrained answer. A small model may otherwise invent calls until its context is full."""
 
-_NEWLINES = r"/\n\n?/?"
-_HARMONY_PREAMBLE = "<|channel|>commentary<|message|>"
+_UP_TO_TWO_NEWLINES = r"/\n\n?/?"
+_OPTIONAL_NEWLINE = r'"\n"?'
+_OPENING_BRACE = '"{"'
+_NOT_BRACE_OR_NEWLINE = r"/[^{\n]/"
+_CALL_NUMBER = "/[0-9]{1,6}/"
+_HARMONY_COMMENTARY_HEADER = "<|channel|>commentary<|message|>"
 
 
 def build_grammar(plan: OutputPlan) -> str:
@@ -48,10 +70,11 @@ def build_grammar(plan: OutputPlan) -> str:
     Raises:
         ValueError: If a schema or constraint cannot be enforced.
     """
+    # `textual_markers` are the markers whose tokens llguidance treats as ordinary text, and not as special tokens.
     lark = LarkBuilder(plan.marker_ids, plan.textual_markers)
-    if plan.fully_constrained:
+    if plan.fully_constrained:  # It demands a call or has an output format.
         answer = lark.rule(_calls_or_content(lark, plan))
-    elif plan.call_format.channels:
+    elif plan.call_format.channels:  # Only gpt-oss's format, Harmony, has channels.
         answer = lark.rule(_harmony_messages(lark, plan))
     else:
         answer = lark.rule(_text_and_calls(lark, plan))
@@ -72,9 +95,10 @@ def _reasoning_and_end(lark: LarkBuilder, plan: OutputPlan, end: str) -> str:
     # reasoning is all text up to the last such token, and then the text from there to the end marker.
     text_and_tokens = "" if is_harmony else lark.text_with_tokens(end)
     last_text = lark.followed_by(lark.text_without(end), end)
-    # An answer that begins with free text can supply the line breaks itself.
+    # Free text can begin with line breaks anyway. An answer that is constrained from its first character cannot.
     needs_newlines = not is_harmony and (plan.fully_constrained or plan.call_format.bare)
-    return f"{text_and_tokens} {last_text} {_NEWLINES if needs_newlines else ''}"
+    newlines = _UP_TO_TWO_NEWLINES if needs_newlines else ""
+    return f"{text_and_tokens} {last_text} {newlines}"
 
 
 def _calls_or_content(lark: LarkBuilder, plan: OutputPlan) -> str:
@@ -83,8 +107,9 @@ def _calls_or_content(lark: LarkBuilder, plan: OutputPlan) -> str:
     answers = []
     if plan.tools:
         # Some models end every block with a newline. If only a call could follow it, they would have to invent one.
-        newline = '"\\n"?' if call_format.end_marker else ""
-        answers.append(f"{_calls(lark, plan, several=plan.parallel)} {newline}")
+        newline = _OPTIONAL_NEWLINE if call_format.end_marker else ""
+        calls = _calls(lark, plan, call_format.opening, several=plan.parallel)
+        answers.append(f"{calls} {newline}")
     if plan.constraint is not None and not plan.forced:
         content = lark.subgrammar(_content_grammar(plan.constraint))
         answers.append(f"{lark.spell(call_format.content_opening)} {content}")
@@ -99,72 +124,96 @@ def _text_and_calls(lark: LarkBuilder, plan: OutputPlan) -> str:
     call_format = plan.call_format
     start = call_format.start_marker
     text = lark.text_without(start)
-    tokens = lark.text_with_tokens(start)
+    text_and_tokens = lark.text_with_tokens(start)
 
-    # If each call has a start marker of its own, the loop below repeats it. Otherwise one block holds several calls.
-    shares_block = bool(call_format.closing) and start not in (call_format.separator or "")
-    calls = _calls(lark, plan, several=shares_block, opening=call_format.opening.removeprefix(start))
-    mention = lark.terminal(f'"`" {text}')  # The marker may end a code span, without a call.
-    free = f"({tokens} {lark.followed_by(text, start)} ({calls} | {mention}))* {tokens} {text}"
+    # Mistral NeMo lists several calls after one start marker. Hermes has a start marker in its separator, so each of
+    # its calls is a block of its own, and the repetition of `block` below allows several.
+    has_several_per_block = bool(call_format.closing) and start not in (call_format.separator or "")
+    calls_after_marker = _calls(lark, plan, call_format.opening.removeprefix(start), several=has_several_per_block)
+    # The model may only mention the marker, as in "Write `<tool_call>` first". A backtick may therefore follow it.
+    mention_after_marker = lark.terminal(f'"`" {text}')
+    text_and_marker = lark.followed_by(text, start)
+    block = f"{text_and_tokens} {text_and_marker} ({calls_after_marker} | {mention_after_marker})"
+    text_and_calls = f"({block})* {text_and_tokens} {text}"
     if not call_format.bare:
-        return free
+        return text_and_calls
 
-    # Llama 3 may begin its answer with a call that has no marker. The lexer is greedy, so a first lexeme of free text
-    # would rule that call out. Three cases are therefore told apart by their first characters:
+    # A `bare` format, Llama 3's, may begin an answer with a call that has no marker. The lexer is greedy, so a first
+    # lexeme of free text would rule that call out. Three cases are therefore told apart by their first characters:
     #
-    # 1. `{"name"` begins calls without a marker.
-    # 2. The marker, or any character but `{` and a line break, begins the free text and calls from above.
+    # 1. `{"name"`, which is `BARE_CALL`, begins calls without a marker.
+    # 2. The marker, or any character but `{` and a line break, begins the text and calls from above.
     # 3. `{` without `"name"` after it begins text that has no calls, such as other JSON.
-    first_character = lark.terminal(rf"/[^{{\n]/ & {text}")
-    other_json = lark.terminal(f"{text} & ~({quote(BARE_CALL[1:])} TEXT)")
-    bare_calls = _calls(lark, plan, several=True)
-    return f'{bare_calls} | ({first_character} | {lark.spell(start)} {calls}) {free} | "{{" {other_json}'
+    first_character = lark.terminal(f"{_NOT_BRACE_OR_NEWLINE} & {text}")
+    name_key = quote(BARE_CALL.removeprefix("{"))
+    text_without_name_key = lark.terminal(f"{text} & ~({name_key} TEXT)")
+    cases = [
+        _calls(lark, plan, call_format.opening, several=True),
+        f"({first_character} | {lark.spell(start)} {calls_after_marker}) {text_and_calls}",
+        f"{_OPENING_BRACE} {text_without_name_key}",
+    ]
+    return " | ".join(cases)
 
 
 def _harmony_messages(lark: LarkBuilder, plan: OutputPlan) -> str:
-    """Return the expression for gpt-oss's messages: any reasoning and commentary, and then a call or the answer."""
+    """Return the expression for gpt-oss's messages: any reasoning and commentary, and then a call or the content.
+
+    Each message has a header that names its channel. This answer has two messages:
+
+        <|channel|>analysis<|message|>It is a greeting.<|end|><|start|>assistant<|channel|>final<|message|>Hello!
+    """
     call_format = plan.call_format
     assert call_format.reasoning is not None
-    end = call_format.reasoning.end
-    text = lark.text_without(call_format.reasoning.end)
-    headers = " | ".join(map(lark.spell, (call_format.reasoning.start, _HARMONY_PREAMBLE)))
-    last = f"{_calls(lark, plan, several=False)} | {lark.spell(call_format.content_opening)} {text}"
+    message_end = call_format.reasoning.end  # It ends commentary as well.
+    text = lark.text_without(message_end)
+    call = _calls(lark, plan, call_format.opening, several=False)
     if not call_format.content_opening:  # The plan lacks the final message's header if the prompt has written it.
         return text
-    return f"(({headers}) {lark.followed_by(text, end)})* ({last})"
+
+    header = f"{lark.spell(call_format.reasoning.start)} | {lark.spell(_HARMONY_COMMENTARY_HEADER)}"
+    earlier_message = f"({header}) {lark.followed_by(text, message_end)}"
+    final_message = f"{lark.spell(call_format.content_opening)} {text}"
+    return f"({earlier_message})* ({call} | {final_message})"
 
 
-def _calls(lark: LarkBuilder, plan: OutputPlan, *, several: bool, opening: str | None = None) -> str:
-    """Return the rule for one call, or with `several` for up to `MAX_CALLS`. `opening` replaces the format's own."""
+def _calls(lark: LarkBuilder, plan: OutputPlan, opening: str, *, several: bool) -> str:
+    """Return the rule for the text `opening`, one call or with `several` up to `MAX_CALLS`, and the format's closing.
+
+    It is `r2` in the module's example, and `call` is `r1`.
+    """
     call_format = plan.call_format
-    arguments = ArgumentGrammar(lark, plan.call_format.arguments)
+    argument_grammar = ArgumentGrammar(lark, call_format.arguments)
     before_name, after_name = call_format.head.split("%s")
-    calls = []
+    alternatives = []  # One for each tool.
     for name, parameters in plan.tools.items():
-        named = before_name + call_format.name_prefix + name
-        if call_format.numbered:
-            head = f"{lark.spell(named + ':')} /[0-9]{{1,6}}/ {lark.spell(after_name)}"
+        through_name = before_name + call_format.name_prefix + name
+        if call_format.numbered:  # Kimi K2 numbers its calls, as in `functions.weather:0`.
+            head = f"{lark.spell(through_name + ':')} {_CALL_NUMBER} {lark.spell(after_name)}"
         else:
-            head = lark.spell(named + after_name)
-        calls.append(f"{head} {arguments.arguments(parameters)}")
-    call = lark.rule(f"({' | '.join(calls)}) {lark.spell(call_format.tail)}")
+            head = lark.spell(through_name + after_name)
+        alternatives.append(f"{head} {argument_grammar.arguments(parameters)}")
+    any_tool = " | ".join(alternatives)
+    call = lark.rule(f"({any_tool}) {lark.spell(call_format.tail)}")
 
-    separator = call_format.separator if several else None
-    more = "" if separator is None else f"({lark.spell(separator)} {call}){{0,{MAX_CALLS - 1}}}"
-    opening = call_format.opening if opening is None else opening
-    return lark.rule(f"{lark.spell(opening)} {call} {more} {lark.spell(call_format.closing)}")
+    further_calls = ""
+    if several and call_format.separator is not None:
+        further_calls = f"({lark.spell(call_format.separator)} {call}){quantifier(0, MAX_CALLS - 1)}"
+    return lark.rule(f"{lark.spell(opening)} {call} {further_calls} {lark.spell(call_format.closing)}")
 
 
 def _content_grammar(constraint: Constraint) -> Json:
+    """Return the subgrammar for an output format."""
     match constraint:
         case JsonSchema():
             return {"json_schema": prepare_schema(constraint)}
         case Regex(pattern):
-            return {"lark_grammar": f"start: /{regex_to_lark(pattern, 'd')}/"}
+            regex = regex_to_lark(pattern, use_ascii="d")  # `\d` then matches only 0 to 9.
+            return {"lark_grammar": f"start: /{regex}/"}
         case Choice(options):
             if not options:
                 raise ValueError("the list of choices is empty")
             return {"lark_grammar": f"start: CHOICE\nCHOICE: {' | '.join(map(quote, options))}"}
         case Grammar(source):
-            # The converter would mistake Lark's common `?start:` for GBNF.
-            return {"lark_grammar": source if re.search(r"(?m)^\s*\?start\s*:", source) else any_to_lark(source)}
+            # A client's grammar is in Lark or GBNF. `any_to_lark` would mistake Lark's common `?start:` for GBNF.
+            is_lark = re.search(r"(?m)^\s*\?start\s*:", source)
+            return {"lark_grammar": source if is_lark else any_to_lark(source)}

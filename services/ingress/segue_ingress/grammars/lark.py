@@ -121,6 +121,13 @@ class LarkBuilder:
         return self._names[prefix, expression]
 
 
+def quantifier(minimum: int, maximum: int | None) -> str:
+    """Return a quantifier such as `{1,3}`, or `{1,}` without a maximum. A negative minimum counts as 0."""
+    lower = max(int(minimum), 0)
+    upper = "" if maximum is None else int(maximum)
+    return f"{{{lower},{upper}}}"
+
+
 def quote(text: str) -> str:
     """Return the literal that matches `text`."""
     return _ENCODER.encode(text).replace("\x7f", r"\u007f")

@@ -274,7 +274,7 @@ class ValueEndFinder:
 
         The value ends at the first closing tag, which "<" must follow if that tag is ordinary text. The exception is a
         tag that closes an element which the value has opened at the start of a line or after another tag. The grammar
-        has the same rule, in `argument_grammar._string_regex`, and the two must change together.
+        has the same rule, in `grammars.tagged_strings`, and the two must change together.
         """
         scanner = self._scanner
         nesting = Nesting(scanner, self._element_opener, self.closer, final_closers=())
