@@ -253,7 +253,7 @@ async def start(name: str, state: Path) -> AsyncIterator[System]:
             "minio": [cluster.s3],
         }
         yield System(urlsplit(cluster.base_url).netloc, services, image_log)
-        if not any("output_tokens" in line for line in cluster.ingress.tail):
+        if not any("output_tokens" in line for line in cluster.ingress.last_lines):
             raise RuntimeError("the ingress logged no request, so its CPU time is too low: unset SEGUE_LOG_LEVEL")
         if name == "segue-traced" and not collector.spans:
             raise RuntimeError("the traced cluster exported no span")

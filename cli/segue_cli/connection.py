@@ -71,16 +71,24 @@ class Target:
         """The label, or else the address."""
         return self.label or self.address
 
-    def open_channel(self, server: Role) -> grpc.aio.Channel:
+    def open_channel(self, service: Role) -> grpc.aio.Channel:
         """Open a channel, which the caller must close. With TLS, the service's certificate must name that role."""
-        if server is Role.CATALOG:
+        if service is Role.CATALOG:
             return open_catalog_channel(self.address, self.transport)
-        return open_channel(self.address, self.transport, server)
+        return open_channel(self.address, self.transport, service)
 
 
 @dataclass(frozen=True)
 class ConnectionOptions:
-    """The values of the options that choose a cluster. `segue_cli.options` declares an option for each field."""
+    """The values of the options that choose a cluster. `segue_cli.options` declares an option for each field.
+
+    Attributes:
+        router, catalog: The gRPC addresses, as HOST:PORT.
+        url: The base URL of the HTTP API.
+        api_key: The key to send to the HTTP API.
+        keys_file: The ingress's list of API keys, which `segue keys` edits. Its option is `--file`.
+        ca_file, cert_file, key_file: The CA, the client certificate and its private key, for mutual TLS over gRPC.
+    """
 
     router: str | None = None
     catalog: str | None = None
@@ -103,21 +111,26 @@ class Connection:
         self._options = options
 
     def router(self) -> Target:
-        address = self._options.router or _local_cluster("--router HOST:PORT").router
+        """Return how to reach a router's gRPC API."""
+        address = self._options.router or _local_cluster(or_suggest="--router HOST:PORT").router
         return Target(address, self._transport())
 
     def catalog(self) -> Target:
-        address = self._options.catalog or _local_cluster("--catalog HOST:PORT").catalog
+        """Return how to reach the catalog's gRPC API."""
+        address = self._options.catalog or _local_cluster(or_suggest="--catalog HOST:PORT").catalog
         return Target(address, self._transport())
 
     def api_url(self) -> str:
         """Return the base URL of the HTTP API, ending in `/v1`."""
-        return self._options.url or _local_cluster("--url URL").api_url
+        return self._options.url or _local_cluster(or_suggest="--url URL").api_url
 
     def optional_catalog(self) -> Target | None:
-        """Like `catalog`, for a command that is still useful while the catalog is down or its address is unknown."""
+        """Like `catalog`, for a command that is still useful while the catalog is down or its address is unknown.
+
+        It is unknown if `--router` is given without `--catalog`, since that router may belong to any cluster.
+        """
         if self._options.router and not self._options.catalog:
-            return None  # The local cluster's catalog might not belong with the given router.
+            return None
         return self.catalog()
 
     def optional_api_url(self) -> str | None:
@@ -131,11 +144,11 @@ class Connection:
         if self._options.api_key:
             return self._options.api_key
         if not self._options.url and not self._options.router:
-            return _local_cluster("--url URL").api_key or NO_API_KEY
+            return _local_cluster(or_suggest="--url URL").api_key or NO_API_KEY
 
         # The user has named an address. A local cluster's key is used only if `--url` is that cluster's own API.
-        keys = {cluster.api_url: cluster.api_key for cluster in running_clusters()}
-        return keys.get(self._options.url or "") or NO_API_KEY
+        key_by_url = {cluster.api_url: cluster.api_key for cluster in running_clusters()}
+        return key_by_url.get(self._options.url or "") or NO_API_KEY
 
     def keys(self) -> KeyStore:
         """Return the keys file that `segue keys` edits.
@@ -145,22 +158,22 @@ class Connection:
         """
         if self._options.keys_file:
             return KeysInFile(self._options.keys_file)
-        in_folder = Path(KEYS_FILE)
-        in_cluster = DEFAULT_STATE / KEYS_FILE
-        if in_cluster.exists() and not in_folder.exists():
-            return KeysInFile(in_cluster)
-        return KeysInFile(in_folder)
+        in_current_folder = Path(KEYS_FILE)
+        in_state_folder = DEFAULT_STATE / KEYS_FILE
+        if in_state_folder.exists() and not in_current_folder.exists():
+            return KeysInFile(in_state_folder)
+        return KeysInFile(in_current_folder)
 
     def tenant_secret(self) -> bytes:
         """Return the secret from which owner ids are derived."""
         secret = os.environ.get("SEGUE_TENANT_SECRET", "").strip()
         if not secret and not self._options.catalog:
-            secret = load_tenant_secret(_local_cluster("the variable SEGUE_TENANT_SECRET").state)
+            secret = load_tenant_secret(_local_cluster(or_suggest="the variable SEGUE_TENANT_SECRET").state)
         return parse_tenant_secret(secret, "set SEGUE_TENANT_SECRET to the 64 hex digits that the ingress uses")
 
     def s3_settings(self) -> dict[str, str]:
         """Return the catalog's `s3_*` settings for use on this machine. With `--catalog`, none are known."""
-        return {} if self._options.catalog else _local_cluster("--catalog HOST:PORT").s3_settings
+        return {} if self._options.catalog else _local_cluster(or_suggest="--catalog HOST:PORT").s3_settings
 
     def close(self) -> None:
         """Stop any port forwards. This base class starts none."""
@@ -185,7 +198,8 @@ def run(target: Target, command: Callable[[Any], Awaitable[T]], service: Role = 
     async def run_on_channel() -> T:
         channel = target.open_channel(service)
         try:
-            if isinstance(channel, FailoverChannel):  # There may be several catalogs, and a command does not retry.
+            # The address may list several catalogs. A command does not retry its calls, so find a working one first.
+            if isinstance(channel, FailoverChannel):
                 await channel.choose_server()
             return await command(_STUBS[service](channel))
         finally:
@@ -239,9 +253,9 @@ def fail(message: str) -> NoReturn:
     raise typer.Exit(1)
 
 
-def _local_cluster(option: str) -> LocalCluster:
-    """Find the running local cluster, or end the command with a message that suggests `option`."""
+def _local_cluster(*, or_suggest: str) -> LocalCluster:
+    """Find the running local cluster, or end the command with a message that suggests passing `or_suggest`."""
     try:
-        return find_cluster(option)
+        return find_cluster(or_suggest)
     except DiscoveryError as error:
         fail(str(error))

@@ -3,8 +3,8 @@
 Workers and queues come from one router. Cache hits and TTFT are computed from the catalog's latest decision records,
 which cover every router but are written only after a request has ended (docs/routing.md, "Inspecting decisions").
 
-A decision record lists the candidates (`ranked`) and the attempts. An attempt's `choice` is an index into `ranked`. The
-record's `resumed_at` is the number of tokens that the answer already had, so it is 0 in the record that began it.
+A decision record lists the candidates (`ranked`) and the attempts. An attempt's `choice` is an index into `ranked`.
+A request can have several records. In each, `resumed_at` is the number of tokens that the answer had before that plan.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from segue_cli.output import tier_label
 
 RPC_TIMEOUT_S = 5.0
 SOURCES = ("device", "ram", "ssd", "peer", "object", "computed")
-"""Where the KV cache of a prompt token can come from, nearest first."""
+"""Where the KV cache of a prompt token can come from: a tier, nearest first, or else a prefill."""
 NO_CATALOG = "no catalog address was given: pass --catalog HOST:PORT to see cache hits, TTFT and routing decisions"
 
 _FINGERPRINT_DIGITS = 8
@@ -50,8 +50,8 @@ class Worker:
     """A summary of a worker's latest heartbeat.
 
     Attributes:
-        state: `ready`, `draining`, `unreachable` (no tunnel), `unlisted` (not in the catalog), or `suspended` (the
-            router sends it only probes, because it failed requests that then succeeded elsewhere).
+        state: `ready`, `draining`, `unreachable` (no tunnel), `unlisted` (not in the catalog), or `suspended` (it
+            failed requests that then succeeded elsewhere, so the router sends it only an occasional one as a test).
         models: Served names, or shortened fingerprints while the names are unknown.
         running: Accepted requests that are not waiting for a lane.
         lanes: The most requests that it can run at once.
@@ -92,8 +92,9 @@ class Request:
     """How a request got its first token. If it got none, `tokens` is empty and `measured_ttft_ms` is None.
 
     Attributes:
+        worker: The worker that delivered the first token, or else the last one that was tried.
         outcome: How its latest recorded attempt ended.
-        tokens: Prompt tokens by their entry in `SOURCES`.
+        tokens: The number of prompt tokens from each source that gave any, such as `{"ssd": 512, "computed": 76}`.
         measured_ttft_ms: Time from the router's offer to the first token, so without the wait in the router.
     """
 
@@ -112,7 +113,7 @@ class Traffic:
     """The latest requests, newest first, and their statistics, which are None until a request has had a token.
 
     Attributes:
-        tokens: Prompt tokens for every entry in `SOURCES`.
+        tokens: The sum of the requests' `tokens`, with an entry for each of `SOURCES`.
         hit_rate: The fraction of prompt tokens that was not computed.
         prediction_error: The median of |predicted - measured| / measured TTFT.
     """
@@ -127,7 +128,11 @@ class Traffic:
 
 @dataclass(frozen=True)
 class Overview:
-    """The state of a cluster. A part that could not be read is None, and its error says why."""
+    """The state of a cluster. A part that could not be read is None, and its error says why.
+
+    Attributes:
+        router: The address or label of the router whose view `fleet` is.
+    """
 
     router: str
     fleet: Fleet | None = None
@@ -149,15 +154,15 @@ class ClusterReader:
         self._model_names: dict[str, str] = {}  # By fingerprint.
         self._traffic: Traffic | None = None
         self._traffic_error: str | None = NO_CATALOG
-        self._traffic_expires_s = -math.inf  # By `time.monotonic`.
-        self._traffic_lock = asyncio.Lock()  # Several browser tabs share one read.
+        self._catalog_read_expires_s = -math.inf  # By `time.monotonic`.
+        self._catalog_lock = asyncio.Lock()  # Several browser tabs share one read.
 
     async def overview(self) -> Overview:
         """Return the current state. A failed call becomes an error message in the result."""
         # The catalog comes first, because the workers' rows need the model names.
-        async with self._traffic_lock:
-            if self._catalog_target is not None and time.monotonic() >= self._traffic_expires_s:
-                await self._refresh_traffic(self._catalog_target)
+        async with self._catalog_lock:
+            if self._catalog_target is not None and time.monotonic() >= self._catalog_read_expires_s:
+                await self._read_catalog(self._catalog_target)
         overview = Overview(self._router_target.display_name, traffic=self._traffic, traffic_error=self._traffic_error)
 
         try:
@@ -182,16 +187,16 @@ class ClusterReader:
             raise ConnectionError(describe_error(error, Role.CATALOG, self._catalog_target)) from None
 
     async def _read_fleet(self) -> Fleet:
-        listed = await self._router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=RPC_TIMEOUT_S)
+        listing = await self._router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=RPC_TIMEOUT_S)
         pool = (await self._router.GetPool(router_pb2.GetPoolRequest(), timeout=RPC_TIMEOUT_S)).pool
 
-        # A worker can have several endpoints. It counts as drained only if an operator has taken all out of use.
-        undrained = {endpoint.worker for endpoint in pool.endpoints if not endpoint.drained}
-        drained = {endpoint.worker for endpoint in pool.endpoints} - undrained
-        workers = [summarize_worker(status, drained, self._model_names) for status in listed.workers]
-        return Fleet(readiness=pool.readiness, queued=listed.waiting, workers=workers)
+        # A worker can have several endpoints. It is drained only if an operator has taken all of them out of use.
+        in_use = {endpoint.worker for endpoint in pool.endpoints if not endpoint.drained}
+        drained = {endpoint.worker for endpoint in pool.endpoints} - in_use
+        workers = [summarize_worker(status, drained, self._model_names) for status in listing.workers]
+        return Fleet(readiness=pool.readiness, queued=listing.waiting, workers=workers)
 
-    async def _refresh_traffic(self, catalog: Target) -> None:
+    async def _read_catalog(self, catalog: Target) -> None:
         """Read the model names and the latest decision records. An error is kept for as long as a result would be."""
         from_ms = round((time.time() - _MAX_RECORD_AGE_S) * 1_000)
         query = decisions_pb2.ListDecisionsRequest(from_ms=from_ms, page_size=_MAX_RECORDS)
@@ -200,13 +205,13 @@ class ClusterReader:
             self._model_names = {
                 fingerprint: served.name for served in models.names for fingerprint in served.fingerprints
             }
-            page = await self._catalog.ListDecisions(query, timeout=RPC_TIMEOUT_S)
-            self._traffic = summarize_traffic(page.records)
+            decisions = await self._catalog.ListDecisions(query, timeout=RPC_TIMEOUT_S)
+            self._traffic = summarize_traffic(decisions.records)
             self._traffic_error = None
         except grpc.aio.AioRpcError as error:
             self._traffic = None
             self._traffic_error = describe_error(error, Role.CATALOG, catalog)
-        self._traffic_expires_s = time.monotonic() + _CATALOG_INTERVAL_S
+        self._catalog_read_expires_s = time.monotonic() + _CATALOG_INTERVAL_S
 
 
 @asynccontextmanager
@@ -223,7 +228,7 @@ async def open_reader(router: Target, catalog: Target | None) -> AsyncIterator[C
                 channels[role] = target.open_channel(role)
                 stack.push_async_callback(channels[role].close, None)
         catalog_channel = channels.get(Role.CATALOG)
-        if isinstance(catalog_channel, FailoverChannel):
+        if isinstance(catalog_channel, FailoverChannel):  # The address may list several catalogs.
             await catalog_channel.choose_server()
         yield ClusterReader(router, catalog, channels)
 
@@ -318,7 +323,8 @@ def _tokens_by_source(usage: common_pb2.Usage) -> dict[str, int]:
     # `cached_tokens` includes the restored tokens. The rest of them were already on the device.
     tokens = Counter(device=usage.cached_tokens - usage.restored_tokens, computed=usage.computed_tokens)
     for part in usage.restored_by_tier:
-        tokens[tier_label(tier_name(part))] += part.tokens
+        source = tier_label(tier_name(part))  # The tier's name as the CLI prints it.
+        tokens[source] += part.tokens
     return {source: tokens[source] for source in SOURCES if tokens[source] > 0}
 
 

@@ -296,7 +296,7 @@ async def _hang_until_exit(cluster: ChaosCluster, worker: Replica) -> list[str]:
         call = WorkerStub(channel).Generate(WorkerGenerateRequest(request=request))
         await process.wait_crashed(_HANG_TIMEOUT_S)
         call.cancel()
-    if process.exit_code == 1 and any("the engine did not" in line for line in process.tail):
+    if process.exit_code == 1 and any("the engine did not" in line for line in process.last_lines):
         return []
     return [f"{worker.name} exited with status {process.exit_code} without reporting its hung engine"]
 

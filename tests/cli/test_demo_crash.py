@@ -33,7 +33,7 @@ def stream(*, resumed_at: int, tokens: int, numbers: Sequence[int] = (0, 1, 2)) 
     response = {"status": "incomplete", "output": [message], "segue": served.model_dump()}
     deltas = [{"type": "response.output_text.delta", "delta": "a", "sequence_number": number} for number in numbers]
     last = {"type": "response.incomplete", "response": response, "sequence_number": 3}
-    return BackgroundStream(start=0.0, events=[*deltas, last], arrivals=[1.0], reconnects=1)
+    return BackgroundStream(start_s=0.0, events=[*deltas, last], arrivals_s=[1.0], reconnects=1)
 
 
 async def run_step(*streams: BackgroundStream, safe_to_kill: bool = True) -> StepResult:

@@ -112,7 +112,7 @@ async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
             spot.child.kill(spot_node.END_GRACE)
         await spot.child.wait_ended(TIMEOUT_S)
         assert spot.child.exit_code == 0
-        assert any("drained" in line and "cancelled=0" in line for line in spot.child.tail), spot.child.tail
+        assert any("drained" in line and "cancelled=0" in line for line in spot.child.last_lines), spot.child.last_lines
         # The store's limit was in effect, because it did not take everything.
         durable = sum([await durable_chunks(deployment, model, prompt) for prompt in used_once])
         assert durable < len(used_once) * USED_ONCE_CHUNKS

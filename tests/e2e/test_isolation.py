@@ -51,7 +51,7 @@ async def test_tenants_share_no_cache_and_appear_in_no_telemetry(deployment: Dep
     telemetry = [(await deployment.http.get(url)).text for url in urls]
     telemetry += map(str, deployment.spans.spans)
     for child in (cluster.catalog, *cluster.routers, *(worker.child for worker in workers)):
-        telemetry += child.tail
+        telemetry += child.last_lines
     for tenant in tenants:
         assert not [text for text in telemetry if tenant.name in text or tenant.salt in text]
 

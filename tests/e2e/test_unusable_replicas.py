@@ -53,7 +53,7 @@ async def test_streams_leave_a_hung_engine_and_end_once_their_weights_are_replac
             for stream in await asyncio.gather(*later):
                 stream.assert_complete()
             await hung.child.wait_ended(TIMEOUT_S)
-        assert hung.child.exit_code == 1 and "the engine did not finish a step" in "".join(hung.child.tail)
+        assert hung.child.exit_code == 1 and "the engine did not finish a step" in "".join(hung.child.last_lines)
         (survivor,) = (worker for worker in deployment.cluster.workers.values() if worker is not hung)
         assert any(stream.served["workers"][-2:] == [hung.name, survivor.name] for stream in workload.results)
 

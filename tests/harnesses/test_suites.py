@@ -142,14 +142,14 @@ async def test_the_long_tests_can_slow_down_and_hang_a_worker(monkeypatch: pytes
         worker.child.kill(hang.SIGNAL)
         worker.child.kill(busy.START)
         async for _ in poll("the worker is busy"):
-            if busy.PROGRESS in worker.child.tail:
+            if busy.PROGRESS in worker.child.last_lines:
                 break
         worker.child.kill(busy.STOP)
         async with asyncio.TaskGroup() as tasks:
             request = tasks.create_task(record_stream(echo, [2, 7], {"max_tokens": 1}))
             await worker.child.wait_ended(TIMEOUT_S)
             request.cancel()
-    assert "the engine did not finish a step" in "".join(worker.child.tail)
+    assert "the engine did not finish a step" in "".join(worker.child.last_lines)
 
 
 async def test_the_cluster_suites_values_render_to_valid_settings(tmp_path: Path) -> None:

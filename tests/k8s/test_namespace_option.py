@@ -30,8 +30,9 @@ from segue_cli.connection import ConnectionOptions
 from segue_cli.embedded.binaries import KUBECTL, find
 from segue_cli.embedded.polling import poll
 from segue_cli.keys.editor import Draft
-from segue_cli.kubernetes import connection, forward
-from segue_cli.kubernetes.connection import KeysInSecret, KubernetesConnection
+from segue_cli.kubernetes import certificate, forward
+from segue_cli.kubernetes.connection import KubernetesConnection
+from segue_cli.kubernetes.keys import KeysInSecret
 from segue_cli.kubernetes.kubectl import Kubectl
 from tests.k8s.control_plane import ControlPlane
 from tests.support.processes import start_process
@@ -237,7 +238,7 @@ async def test_a_forward_follows_a_rollout_and_lets_streams_finish(
 async def test_a_renewed_certificate_is_used_and_the_viewers_stands_in_for_the_operators(
     namespace: Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "_CERTIFICATE_REFRESH_S", 0.5)
+    monkeypatch.setattr(certificate, "_REFRESH_S", 0.5)
     monkeypatch.setenv("FORBIDDEN", "*segue-operator-tls*")
     authority = Authority.create()
     first, renewed = (authority.issue_role(Role.VIEWER).files for _ in range(2))

@@ -213,7 +213,7 @@ def test_no_log_or_manifest_shows_an_access_key(stores: Stores) -> None:
     script = f"{failure}; import runpy; runpy.run_path({spec.argv[1]!r}, run_name='__main__')"
     failed = subprocess.run([sys.executable, "-c", script], env=os.environ | spec.env, capture_output=True, text=True)
     assert failed.returncode and "KeyError: '[withheld]'" in failed.stderr
-    logs = "".join(line for child in stores.children for line in child.tail)
+    logs = "".join(line for child in stores.children for line in child.last_lines)
     assert "MinIO" in logs and "users are ready" in logs
     for user in ("root", "catalog", "worker"):
         key = stores.secrets[f"segue-{user}-s3"]["access-key"].decode()

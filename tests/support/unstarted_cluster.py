@@ -12,8 +12,8 @@ async def start_without_processes(spec: ClusterSpec, supervisor: Mock) -> Cluste
     cluster = Cluster(spec, supervisor, lambda *_: None)
     cluster.etcd_server = Mock(endpoint="127.0.0.1:1")
     cluster.s3_server = Mock(service_settings={})
-    cluster.model_folders = dict.fromkeys(cluster._models, spec.state)
-    for step in ("_start_stores_and_fetch_models", "_remove_earlier_names", "_wait_for_discovery"):
+    cluster.model_folders = dict.fromkeys(cluster._model_sources, spec.state)
+    for step in ("_start_stores_and_fetch_models", "_remove_stale_model_names", "_wait_for_discovery"):
         setattr(cluster, step, AsyncMock())
     await cluster.start()
     return cluster

@@ -59,15 +59,15 @@ def list_cache(
 
     by_owner: dict[tuple[str, str], OwnerSummary] = {}  # By fingerprint and owner id.
 
-    async def command(stub: Any) -> None:
-        with bar(as_json) as progress:
+    async def summarize(stub: Any) -> None:
+        with bar(silent=as_json) as progress:
             task = progress.add_task("chunks", total=None, note="")
             async for listed in iter_chunks(stub, **filters):
                 progress.advance(task)
                 key = (listed.fingerprint, listed.chunk.owner)
                 by_owner.setdefault(key, OwnerSummary(*key)).add(listed)
 
-    run(cluster.catalog(), command)
+    run(cluster.catalog(), summarize)
     summaries = [by_owner[key] for key in sorted(by_owner)]
     if as_json:
         print_json([asdict(summary) for summary in summaries])
@@ -85,11 +85,11 @@ def show(
 ) -> None:
     """Show one chunk with its ancestors, objects and last use."""
 
-    async def command(stub: Any) -> tuple[chunks_pb2.ListedChunk, list[chunks_pb2.Chunk]]:
+    async def read_with_chain(stub: Any) -> tuple[chunks_pb2.ListedChunk, list[chunks_pb2.Chunk]]:
         listed = await find_chunk(stub, hash_prefix, fingerprint)
         return listed, await read_chain(stub, listed)
 
-    listed, chain = run(cluster.catalog(), command)
+    listed, chain = run(cluster.catalog(), read_with_chain)
     if as_json:
         print_json(chunk_to_json(listed) | {"chain": [chunk.hash for chunk in chain]})
     else:
@@ -126,38 +126,40 @@ def verify(
     if dry_run and not repair:
         raise typer.BadParameter("--dry-run requires --repair")
     if not facts_only:
+        # The error message continues with "needs packages that are not installed".
         require_extra("catalog", needed_by="reading the bucket, which --facts-only avoids,")
 
-    bucket = None if facts_only else load_s3_config(cluster, config, s3_endpoint)
-    result = run(
+    s3_config = None if facts_only else load_s3_config(cluster, config, s3_endpoint)
+    verification = run(
         cluster.catalog(),
         lambda stub: verify_chunks(
-            stub, bucket, fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix, silent=as_json
+            stub, s3_config, fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix, silent=as_json
         ),
     )
-    document = asdict(result)
+    document = asdict(verification)
 
-    repaired = None
+    repair_result = None
     if repair:
         request = maintenance_pb2.RepairRequest(
-            fingerprint=fingerprint, owner=owner, dry_run=dry_run, corrupt_keys=result.corrupt_keys()
+            fingerprint=fingerprint, owner=owner, dry_run=dry_run, corrupt_keys=verification.corrupt_keys()
         )
-        repaired = run(
+        repair_result = run(
             cluster.catalog(),
             lambda stub: follow_job(stub.Repair(request), maintenance_pb2.RepairResponse(), silent=as_json),
         )
-        missing = [fields_to_json(item) for item in repaired.missing]
-        document["repair"] = removals_to_json(repaired, dry_run) | {"missing": missing}
+        lost_objects = [fields_to_json(item) for item in repair_result.missing]
+        document["repair"] = removals_to_json(repair_result, dry_run) | {"missing": lost_objects}
 
     if as_json:
         print_json(document)
     else:
-        tables.print_faults(result.faults)
-        typer.echo(f"{result.chunks} chunks, {tables.format_size(result.bytes)} read, {len(result.faults)} faults")
-        if repaired is not None:
-            tables.print_removals(repaired.collected, dry_run)
-            typer.echo(f"{len(repaired.missing)} objects are lost")
-    if has_remaining_faults(result, repaired, dry_run):
+        tables.print_faults(verification.faults)
+        size = tables.format_size(verification.bytes)
+        typer.echo(f"{verification.chunks} chunks, {size} read, {len(verification.faults)} faults")
+        if repair_result is not None:
+            tables.print_removals(repair_result.collected, dry_run)
+            typer.echo(f"{len(repair_result.missing)} objects are lost")
+    if has_remaining_faults(verification, repair_result, dry_run):
         raise typer.Exit(1)
 
 
@@ -192,7 +194,8 @@ def show_owner(
     secret = cluster.tenant_secret()
     if not tenant:
         raise typer.BadParameter("TENANT is empty: without API keys, the only tenant is `default`")
-    owner = tenancy.owner(tenancy.salt(tenant, secret))
+    salt = tenancy.salt(tenant, secret)
+    owner = tenancy.owner(salt)
     if as_json:
         print_json({"owner": owner})
     else:
@@ -226,6 +229,8 @@ def purge(
         cluster.catalog(), lambda stub: follow_job(stub.Purge(request), maintenance_pb2.PurgeResponse(), silent=as_json)
     )
 
+    # `pending` lists the workers and volumes (the disks of SSD tiers) that have not finished the purge. `data_left`
+    # means that some of the tenant's data may still be in the bucket.
     if as_json:
         pending = [pending_to_json(item) for item in result.pending]
         not_purged = {"pending": pending, "data_left": result.data_left, "unreachable_models": remote_models}
@@ -238,7 +243,6 @@ def purge(
                 "restart those servers to clear it",
                 markup=False,
             )
-    # `pending` lists the workers and volumes that have not finished. `data_left` means that the bucket may have more.
     if result.pending or result.data_left:
         raise typer.Exit(_EXIT_PENDING)
 
@@ -272,7 +276,8 @@ def rebuild(
         published = f"{result.published} chunks {'would be published' if dry_run else 'published'}"
         typer.echo(f"{result.objects} objects, {published}, {result.already_present} already present")
 
-    # Of the objects that could not be used, only the unreadable ones are worth a second run.
+    # Most reasons why an object is unusable are permanent, such as `malformed`. But an `unreadable` object may be
+    # intact, so a second run could still publish its chunk.
     problems = []
     unreadable = sum(item.reason == "unreadable" for item in result.unusable)
     if unreadable:

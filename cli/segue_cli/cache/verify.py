@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 
 _CONCURRENT_CHUNKS = 4
 _READ_TIMEOUT_S = 60.0
-# The values of `ObjectError.reason` which mean that an object's bytes do not match its key.
+# The values of `ObjectError.reason` which mean that an object's bytes do not match its key. A `swapped` object is
+# well-formed, but belongs under another key.
 _CORRUPT_REASONS = ("truncated", "malformed", "content_mismatch", "swapped")
 _MAX_CORRUPT_KEYS = 10_000  # They must fit into one gRPC message. A second repair takes the rest.
 
@@ -77,8 +78,18 @@ class _Problem(NamedTuple):
     detail: str
 
 
+class _ChunkId(NamedTuple):
+    """The values by which the catalog finds one chunk."""
+
+    owner: str
+    hash: str
+
+
 def load_s3_config(cluster: Connection, config_file: Path | None, s3_endpoint: str) -> S3Config:
-    """Locate the bucket from the catalog's settings, or exit with an error if they are invalid."""
+    """Locate the bucket by loading the settings as the catalog would, or exit with an error if they are invalid.
+
+    In rising precedence, the sources are `config_file`, this process's variables, the cluster and `s3_endpoint`.
+    """
     environment = dict(os.environ)
     environment |= {CatalogSettings.variable(name): value for name, value in cluster.s3_settings().items()}
     flags = ["--config", str(config_file)] if config_file else []
@@ -91,13 +102,13 @@ def load_s3_config(cluster: Connection, config_file: Path | None, s3_endpoint: s
 
 
 async def verify_chunks(
-    stub: Any, bucket: S3Config | None, *, fingerprint: str, owner: str, hash_prefix: str, silent: bool
+    stub: Any, s3_config: S3Config | None, *, fingerprint: str, owner: str, hash_prefix: str, silent: bool
 ) -> Verification:
-    """Check the parent of each matching chunk and, if `bucket` is given, download and check its objects.
+    """Check the parent of each matching chunk and, if `s3_config` is given, download and check its objects.
 
     Args:
         stub: The gRPC client of the catalog.
-        bucket: Where the objects are, or None to check only the records.
+        s3_config: Where the objects are, or None to check only the records.
         fingerprint: Unless it is empty, check only the chunks of this variant.
         owner: Unless it is empty, check only the chunks of this tenant.
         hash_prefix: Check only the chunks whose hash starts with these hex digits.
@@ -107,88 +118,26 @@ async def verify_chunks(
         typer.Exit: If the bucket cannot be read.
     """
     filters = {"fingerprint": fingerprint, "owner": owner, "hash_prefix": hash_prefix}
+    known_parents = await _list_possible_parents(stub, filters)
 
-    # List the possible parents first, which saves a call to the catalog for nearly every chunk.
-    known_parents = set()
-    async for listed in iter_chunks(stub, **filters):
-        if not listed.chunk.tail:
-            known_parents.add(_parent_id(listed.fingerprint, listed.chunk.hash, listed.chunk.end))
-
-    store = None if bucket is None else _open_store(bucket)
-    checker = _ChunkChecker(stub, store, known_parents)
-    checked = 0
-    faulty: list[tuple[str, str]] = []  # The owner id and hash of each chunk that failed the first pass.
+    s3 = None if s3_config is None else _open_s3_client(s3_config)
+    checker = _ChunkChecker(stub, s3, known_parents)
     faults: list[Fault] = []
     try:
-        with bar(silent) as progress:
-            task = progress.add_task("checking", total=None, note="")
-            async for page in iter_pages(stub, **filters):
-                faults_by_chunk = await gather(map(checker.check, page), limit=_CONCURRENT_CHUNKS)
-                for listed, chunk_faults in zip(page, faults_by_chunk, strict=True):
-                    if chunk_faults:
-                        faulty.append((listed.chunk.owner, listed.chunk.hash))
-                checked += len(page)
-                progress.update(task, completed=checked, note=f"{len(faulty)} faulty chunks")
+        checked, faulty = await _check_all(stub, checker, filters, silent=silent)
 
-        # The first pass can take hours, in which chunks are evicted and workers replace corrupt objects.
+        # Checking all chunks can take hours, in which chunks are evicted and workers replace corrupt objects.
         # So a fault counts only if the chunk is still published and fails a second check.
-        for chunk_owner, chunk_hash in faulty:
-            current = await read_chunk(stub, chunk_owner, chunk_hash)
+        for chunk_id in faulty:
+            current = await read_chunk(stub, chunk_id.owner, chunk_id.hash)
             if current:
                 faults += await checker.check(current)
     except StoreError as error:
         fail(str(error))
     finally:
-        if store is not None:
-            await store.close()
+        if s3 is not None:
+            await s3.close()
     return Verification(chunks=checked, bytes=checker.bytes_read, faults=faults)
-
-
-def _open_store(bucket: S3Config) -> AsyncS3Client:
-    from segue.s3.async_client import AsyncS3Client  # This import needs Segue's extra `catalog`.
-
-    return AsyncS3Client(bucket, threads=_CONCURRENT_CHUNKS, timeout_s=_READ_TIMEOUT_S)
-
-
-def _parent_id(fingerprint: str, chunk_hash: str, end: int) -> int:
-    """Identify a full chunk that ends at token `end`. One integer per chunk keeps a large cache's listing small.
-
-    A child starts where its parent ends, so it finds the same id from its own `parent` and `start`.
-    """
-    return hash((fingerprint, chunk_hash, end))
-
-
-class _ChunkChecker:
-    """Checks one chunk's parent and, if there is a `store`, its objects.
-
-    Attributes:
-        bytes_read: The size of all objects downloaded so far.
-    """
-
-    def __init__(self, stub: Any, store: AsyncS3Client | None, known_parents: set[int]) -> None:
-        self.bytes_read = 0
-        self._stub = stub
-        self._store = store
-        self._known_parents = known_parents  # Values of `_parent_id`.
-
-    async def check(self, listed: chunks_pb2.ListedChunk) -> list[Fault]:
-        chunk = listed.chunk
-        faults = []
-
-        has_parent = chunk.start > 0
-        if has_parent and _parent_id(listed.fingerprint, chunk.parent, chunk.start) not in self._known_parents:
-            # The parent may be newer than the listing, or the filters may have left it out.
-            parent = await read_chunk(self._stub, chunk.owner, chunk.parent)
-            for reason, detail in _parent_problems(chunk, parent):
-                faults.append(Fault(listed.fingerprint, chunk.hash, reason, detail))
-
-        if self._store is not None:
-            for receipt in chunk.receipts:
-                body = await self._store.read(receipt.key)
-                self.bytes_read += len(body or b"")
-                for reason, detail in _object_problems(body, listed, receipt):
-                    faults.append(Fault(listed.fingerprint, chunk.hash, reason, detail, receipt.group, receipt.key))
-        return faults
 
 
 def has_remaining_faults(
@@ -204,6 +153,81 @@ def has_remaining_faults(
         if not dry_run:
             faulty -= {(item.fingerprint, item.hash) for item in repair.collected}
     return bool(faulty)
+
+
+async def _list_possible_parents(stub: Any, filters: dict[str, str]) -> set[int]:
+    """Return the `_parent_id` of each matching full chunk. This saves a call to the catalog for nearly every child."""
+    parents = set()
+    async for listed in iter_chunks(stub, **filters):
+        if not listed.chunk.tail:  # A tail ends its chain, and is never a parent.
+            parents.add(_parent_id(listed.fingerprint, listed.chunk.hash, listed.chunk.end))
+    return parents
+
+
+async def _check_all(
+    stub: Any, checker: _ChunkChecker, filters: dict[str, str], *, silent: bool
+) -> tuple[int, list[_ChunkId]]:
+    """Check each matching chunk once. Return the number of chunks checked, and the chunks that had a fault."""
+    checked = 0
+    faulty: list[_ChunkId] = []
+    with bar(silent) as progress:
+        task = progress.add_task("checking", total=None, note="")
+        async for batch in iter_pages(stub, **filters):
+            faults_by_chunk = await gather(map(checker.check, batch), limit=_CONCURRENT_CHUNKS)
+            for listed, chunk_faults in zip(batch, faults_by_chunk, strict=True):
+                if chunk_faults:
+                    faulty.append(_ChunkId(listed.chunk.owner, listed.chunk.hash))
+            checked += len(batch)
+            progress.update(task, completed=checked, note=f"{len(faulty)} faulty chunks")
+    return checked, faulty
+
+
+def _open_s3_client(config: S3Config) -> AsyncS3Client:
+    from segue.s3.async_client import AsyncS3Client  # This import needs Segue's extra `catalog`.
+
+    return AsyncS3Client(config, threads=_CONCURRENT_CHUNKS, timeout_s=_READ_TIMEOUT_S)
+
+
+def _parent_id(fingerprint: str, chunk_hash: str, end: int) -> int:
+    """Identify a full chunk that ends at token `end`. One integer per chunk keeps a large cache's listing small.
+
+    A child starts where its parent ends, so it finds the same id from its own `parent` and `start`. The id has 64
+    bits, and the unlikely collision would only hide a fault of that child's parent.
+    """
+    return hash((fingerprint, chunk_hash, end))
+
+
+class _ChunkChecker:
+    """Checks one chunk's parent and, if there is an S3 client, its objects.
+
+    Attributes:
+        bytes_read: The size of all objects downloaded so far.
+    """
+
+    def __init__(self, stub: Any, s3: AsyncS3Client | None, known_parents: set[int]) -> None:
+        self.bytes_read = 0
+        self._stub = stub
+        self._s3 = s3
+        self._known_parents = known_parents  # Values of `_parent_id`.
+
+    async def check(self, listed: chunks_pb2.ListedChunk) -> list[Fault]:
+        chunk = listed.chunk
+        faults = []
+
+        has_parent = chunk.start > 0
+        if has_parent and _parent_id(listed.fingerprint, chunk.parent, chunk.start) not in self._known_parents:
+            # The parent may be newer than the listing, or the filters may have left it out.
+            parent = await read_chunk(self._stub, chunk.owner, chunk.parent)
+            for reason, detail in _parent_problems(chunk, parent):
+                faults.append(Fault(listed.fingerprint, chunk.hash, reason, detail))
+
+        if self._s3 is not None:
+            for receipt in chunk.receipts:
+                body = await self._s3.read(receipt.key)
+                self.bytes_read += len(body or b"")
+                for reason, detail in _object_problems(body, listed, receipt):
+                    faults.append(Fault(listed.fingerprint, chunk.hash, reason, detail, receipt.group, receipt.key))
+        return faults
 
 
 def _parent_problems(chunk: chunks_pb2.Chunk, parent: chunks_pb2.ListedChunk | None) -> Iterator[_Problem]:
@@ -225,6 +249,7 @@ def _object_problems(
         yield _Problem("size", f"the object has {len(body)} bytes, but the record states {receipt.size}")
 
     try:
+        # Opening the object verifies it: its identity and the hash of its bytes must match the key.
         with open_by_key(body, parse_key(receipt.key)) as view:
             metadata = view.metadata
     except ObjectError as error:

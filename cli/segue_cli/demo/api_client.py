@@ -23,7 +23,7 @@ from segue_cli.exactness import Generation
 _TIMEOUT_S = 240.0
 _BACKGROUND_TIMEOUT_S = 1_800.0  # This includes a restart of the workers.
 _RECONNECT_INTERVAL_S = 0.5
-_REPORT_IDS = {"x-segue-token-ids": "1"}  # This header adds the token ids to the response's `segue` object.
+_TOKEN_IDS_HEADER = {"x-segue-token-ids": "1"}  # It adds the token ids to the response's `segue` object.
 
 DeltaCallback = Callable[[int], Awaitable[None]]
 """Awaited after each text delta with the number of deltas so far. A delta holds at least one token."""
@@ -37,7 +37,12 @@ class TierShare(BaseModel):
 
 
 class AttemptDetail(BaseModel):
-    """An entry of `segue.attempt_details`: one attempt that delivered tokens, after the first `resumed_at` ones."""
+    """An entry of `segue.attempt_details`: one attempt that delivered tokens.
+
+    Attributes:
+        resumed_at: The number of tokens that the answer had before this attempt.
+        ttft_ms: Time from the offer to the first token, as the router measured it. `Answer.ttft_ms` is the client's.
+    """
 
     worker: str
     resumed_at: int
@@ -99,17 +104,17 @@ class Answer:
         text: str,
         finish_reason: str,
         served: Served,
-        start: float,
-        arrivals: Sequence[float],
+        start_s: float,
+        arrivals_s: Sequence[float],
         sampling: Mapping[str, object] | None = None,
     ) -> Answer:
-        """Compute TTFT and the decode rate from `start` and each delta's arrival, in seconds on one clock."""
-        gaps_s = [later - earlier for earlier, later in itertools.pairwise(arrivals)]
-        decode_s = arrivals[-1] - arrivals[0]
+        """Compute TTFT and the decode rate from `start_s` and each delta's arrival, in seconds on one clock."""
+        gaps_s = [later - earlier for earlier, later in itertools.pairwise(arrivals_s)]
+        decode_s = arrivals_s[-1] - arrivals_s[0]
         return cls(
             text=text,
             finish_reason=finish_reason,
-            ttft_ms=(arrivals[0] - start) * 1e3,
+            ttft_ms=(arrivals_s[0] - start_s) * 1e3,
             max_gap_ms=max(gaps_s, default=0.0) * 1e3,
             tokens_per_s=(len(served.token_ids) - 1) / decode_s if decode_s > 0 else 0.0,
             sampling=sampling,
@@ -137,18 +142,19 @@ class BackgroundStream:
     """The events of a background response, in the order in which they arrived over all connections.
 
     Attributes:
-        start: When the request was sent, by `time.perf_counter`.
-        arrivals: When each delta arrived, by the same clock.
-        reconnects: Number of streams that were opened with `starting_after`.
+        start_s: When the request was sent, by `time.perf_counter`.
+        arrivals_s: When each delta arrived, by the same clock.
+        reconnects: How often the client has reopened the stream after it broke.
     """
 
-    start: float
+    start_s: float
     events: list[dict[str, Any]] = field(default_factory=list)
-    arrivals: list[float] = field(default_factory=list)
+    arrivals_s: list[float] = field(default_factory=list)
     reconnects: int = 0
 
     @property
     def ended(self) -> bool:
+        """Whether the response's final event has arrived."""
         return bool(self.events) and self.events[-1]["type"] in ("response.completed", "response.incomplete")
 
     @property
@@ -171,7 +177,7 @@ class BackgroundStream:
         """The text deltas as one answer. Its `served` lists only the attempts of the last ingress."""
         text = "".join(event["delta"] for event in self.events if event["type"] == "response.output_text.delta")
         served = Served.model_validate(self.response["segue"])
-        return Answer.measure(text, self.response["status"], served, self.start, self.arrivals)
+        return Answer.measure(text, self.response["status"], served, self.start_s, self.arrivals_s)
 
 
 class ApiClient:
@@ -202,10 +208,10 @@ class ApiClient:
     ) -> BackgroundStream:
         """Stream a greedy background response of exactly `tokens` tokens, and reconnect whenever the stream breaks."""
         url = self._base_url + "/responses"
-        stream = BackgroundStream(start=time.perf_counter())
+        stream = BackgroundStream(start_s=time.perf_counter())
         body = {"model": self.model, "input": question, "max_output_tokens": tokens, "temperature": 0}
         body |= {"ignore_eos": True, "background": True, "stream": True}
-        request = self._http.build_request("POST", url, json=body, headers=_REPORT_IDS, timeout=_TIMEOUT_S)
+        request = self._http.build_request("POST", url, json=body, headers=_TOKEN_IDS_HEADER, timeout=_TIMEOUT_S)
 
         # Each iteration is one connection. `poll` sleeps between them, and raises `WaitTimeoutError` at the timeout.
         async for _ in poll("the background response ends", _BACKGROUND_TIMEOUT_S, _RECONNECT_INTERVAL_S):
@@ -231,26 +237,26 @@ class ApiClient:
     async def _read_events(
         self, request: httpx2.Request, stream: BackgroundStream, on_delta: DeltaCallback | None
     ) -> None:
-        """Send a request, and append the events of its response to `stream`."""
+        """Send a request, and append the events of its response to `stream` until the connection ends."""
         async with aclosing(await self._http.send(request, stream=True)) as response:
             reconnecting = bool(stream.events)
-            if reconnecting and response.status_code == 503:  # The ingress is back before the services behind it.
-                return
+            if reconnecting and response.status_code == 503:
+                return  # A restarted ingress is still waiting for the other services. The caller tries again.
             await _require_ok(response)
             if reconnecting:
                 stream.reconnects += 1
 
             async for line in response.aiter_lines():
-                if not line.startswith("data: {"):
+                if not line.startswith("data: {"):  # Only the lines with a JSON object are needed.
                     continue
                 event = json.loads(line.removeprefix("data: "))
                 if event["type"] == "response.failed":
                     raise StreamBrokenError(event["response"]["error"]["message"])
                 stream.events.append(event)
                 if event["type"].endswith(".delta"):
-                    stream.arrivals.append(time.perf_counter())
+                    stream.arrivals_s.append(time.perf_counter())
                     if on_delta is not None:
-                        await on_delta(len(stream.arrivals))
+                        await on_delta(len(stream.arrivals_s))
 
     async def _stream(
         self,
@@ -273,10 +279,10 @@ class ApiClient:
         finish_reason = ""
         served = None
         done = False
-        arrivals: list[float] = []
-        start = time.perf_counter()
+        arrivals_s: list[float] = []
+        start_s = time.perf_counter()
         async with self._http.stream(
-            "POST", self._base_url + path, json=body, headers=_REPORT_IDS, timeout=_TIMEOUT_S
+            "POST", self._base_url + path, json=body, headers=_TOKEN_IDS_HEADER, timeout=_TIMEOUT_S
         ) as response:
             await _require_ok(response)
             async for line in response.aiter_lines():
@@ -296,14 +302,14 @@ class ApiClient:
                     is_chat = "delta" in choice
                     delta = choice["delta"].get("content") if is_chat else choice["text"]
                     if delta:
-                        arrivals.append(time.perf_counter())
+                        arrivals_s.append(time.perf_counter())
                         text += delta
                         if on_delta is not None:
-                            await on_delta(len(arrivals))
+                            await on_delta(len(arrivals_s))
 
-        if not done or served is None or not arrivals:
-            raise StreamBrokenError(f"the stream ended early, after {len(arrivals)} text deltas")
-        return Answer.measure(text, finish_reason, served, start, arrivals, sampling)
+        if not done or served is None or not arrivals_s:
+            raise StreamBrokenError(f"the stream ended early, after {len(arrivals_s)} text deltas")
+        return Answer.measure(text, finish_reason, served, start_s, arrivals_s, sampling)
 
 
 async def _require_ok(response: httpx2.Response) -> None:

@@ -1,7 +1,7 @@
 """Supervise child processes: forward their output, probe their readiness, restart them, and never orphan them.
 
-`cluster` runs every process of a local cluster through this module. A `ChildSpec` describes a program, a `Child` runs
-and restarts it, and a `Supervisor` owns all the children.
+Every process of a local cluster runs through this module. A `ChildSpec` describes a program, a `Child` runs and
+restarts it, and a `Supervisor` owns all the children.
 
 Each child leads its own session and process group. A terminal's Ctrl-C therefore reaches only the supervisor, which
 stops the children in order, and a signal sent to a child also reaches its descendants.
@@ -33,7 +33,7 @@ Sink = Callable[[str, str], None]
 Probe = Callable[[], Awaitable[bool]]
 """Returns True once the child is ready. False or any exception means that it is not ready yet."""
 
-_TAIL_LINES = 40
+_KEPT_LINES = 40
 _READ_BYTES = 65_536
 _MAX_LINE_BYTES = 16_384
 _REAP_TIMEOUT_S = 30.0  # Time allowed for a process to exit after SIGKILL.
@@ -95,24 +95,32 @@ class State(enum.Enum):
 
 
 class ChildFailedError(RuntimeError):
-    """A child exited or did not become ready in time. `tail` holds its last output lines."""
+    """A child exited or did not become ready in time. `last_lines` is the end of its output."""
 
-    def __init__(self, name: str, reason: str, tail: list[str]) -> None:
+    def __init__(self, name: str, reason: str, last_lines: list[str]) -> None:
         self.name = name
         self.reason = reason
-        self.tail = tail
-        output = "".join(f"\n  {name} | {line}" for line in tail) or " (it printed nothing)"
+        self.last_lines = last_lines
+        output = "".join(f"\n  {name} | {line}" for line in last_lines) or " (it printed nothing)"
         super().__init__(f"{name} {reason}; its last output:{output}")
 
 
 class Child:
     """One supervised program, across all its restarts. A `Supervisor` creates it.
 
+    Each of the `wait_` methods raises `ChildFailedError` at its timeout. Use them as follows:
+
+        wait_started     after spawning the child; a crash is an error
+        wait_ready       while crashes are expected; it waits through them
+        wait_crashed     after `kill`, to know that the process is gone
+        wait_restarted   after `kill`, to know that a new process is ready, since `state` is still READY at first
+        wait_ended       for an exit after which there is no restart
+
     Attributes:
         pid: Id of the current process, or None while there is none.
         restarts: Number of restarts so far.
         exit_code: Exit code of the previous process. A negative value is the signal that killed it.
-        tail: The most recent output lines, for error messages.
+        last_lines: The most recent output lines, for error messages.
     """
 
     def __init__(self, spec: ChildSpec, sink: Sink) -> None:
@@ -121,13 +129,13 @@ class Child:
         self.pid: int | None = None
         self.restarts = 0
         self.exit_code: int | None = None
-        self.tail: deque[str] = deque(maxlen=_TAIL_LINES)
+        self.last_lines: deque[str] = deque(maxlen=_KEPT_LINES)
         self._sink = sink
         self._state_changed = asyncio.Condition()
         self._stop_requested = asyncio.Event()
 
     async def wait_started(self) -> None:
-        """Wait for the first process to become ready. Any exit is an error, since a restart would fail as well.
+        """Wait for the first process to become ready. An exit is an error, even if a restart follows.
 
         Raises:
             ChildFailedError: If the process exits or is not ready in time.
@@ -158,7 +166,7 @@ class Child:
         await self._wait_until(lambda: self.state is State.ENDED, "stopped", timeout_s)
 
     def kill(self, signum: int = signal.SIGKILL) -> None:
-        """Send a signal to the child's process group. A resulting exit is treated as a crash."""
+        """Signal the child's process group. Unless `stop` has been called, a resulting exit counts as a crash."""
         if self.pid is not None:
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, signum)
@@ -181,7 +189,7 @@ class Child:
             on_crash: Receives each unexpected exit, and returns whether a restart is allowed.
         """
         backoff = Backoff(self.spec.restart_delay_s, self.spec.max_restart_delay_s, jitter=0)
-        crashes = 0  # Since the last stable run.
+        crashes = 0  # Since a process last ran for `_BACKOFF_RESET_S`.
         try:
             while not self._stop_requested.is_set():
                 start = time.monotonic()
@@ -250,8 +258,8 @@ class Child:
 
     async def _forward_output(self, stream: asyncio.StreamReader) -> None:
         unfinished = b""
-        while block := await stream.read(_READ_BYTES):
-            *lines, unfinished = (unfinished + block).split(b"\n")
+        while data := await stream.read(_READ_BYTES):
+            *lines, unfinished = (unfinished + data).split(b"\n")
             for line in lines:
                 self._emit(line.decode(errors="replace").rstrip("\r"))
             if len(unfinished) > _MAX_LINE_BYTES:
@@ -261,7 +269,7 @@ class Child:
             self._emit(unfinished.decode(errors="replace"))
 
     def _emit(self, line: str) -> None:
-        self.tail.append(line)
+        self.last_lines.append(line)
         self._sink(self.spec.name, line)
 
     async def _set_state(self, state: State) -> None:
@@ -275,14 +283,14 @@ class Child:
                 await self._state_changed.wait_for(condition)
         except TimeoutError:
             reason = f"was not {expected} within {timeout_s:g} s"
-            raise ChildFailedError(self.spec.name, reason, list(self.tail)) from None
+            raise ChildFailedError(self.spec.name, reason, list(self.last_lines)) from None
 
     def _require_ready(self) -> None:
         if self.state is not State.READY:
             raise self._exit_error()
 
     def _exit_error(self) -> ChildFailedError:
-        return ChildFailedError(self.spec.name, _describe_exit(self.exit_code), list(self.tail))
+        return ChildFailedError(self.spec.name, _describe_exit(self.exit_code), list(self.last_lines))
 
 
 class Supervisor:
@@ -294,9 +302,8 @@ class Supervisor:
     def __init__(self, sink: Sink | None = None) -> None:
         self._sink: Sink = sink or (lambda _name, _line: None)
         self._tasks: dict[Child, asyncio.Task[None]] = {}
-        # While this is None, crashed children restart. `run_first_start` sets it to a future for the first crash, and
-        # resets it only if the start succeeds.
-        self._fatal_crash: asyncio.Future[ChildFailedError] | None = None
+        self._restarts_allowed = True  # False during `run_first_start`, and for good if that fails.
+        self._first_crash: asyncio.Future[ChildFailedError] | None = None  # `run_first_start` waits for this.
 
     @property
     def children(self) -> tuple[Child, ...]:
@@ -323,13 +330,16 @@ class Supervisor:
         return child
 
     async def run_first_start(self, steps: Awaitable[None]) -> None:
-        """Await steps that start children. Until they succeed, a crash is fatal, since a restart would fail as well.
+        """Await `steps`, which start the children, and restart no child until they have succeeded.
+
+        A crash at this stage usually has a lasting cause, such as an invalid setting, which the user needs to see.
 
         Raises:
             ChildFailedError: As soon as any child exits, even while the steps wait for another one.
         """
         crash = asyncio.get_running_loop().create_future()
-        self._fatal_crash = crash
+        self._first_crash = crash
+        self._restarts_allowed = False
         task = asyncio.ensure_future(steps)
         try:
             await asyncio.wait({task, crash}, return_when=asyncio.FIRST_COMPLETED)
@@ -344,15 +354,14 @@ class Supervisor:
             raise crash.result()
 
         task.result()  # Raise the steps' own error, if they had one.
-        self._fatal_crash = None
+        self._first_crash = None
+        self._restarts_allowed = True
 
     def _on_crash(self, error: ChildFailedError) -> bool:
-        """Return whether a crashed child may be restarted. During the first start, report the crash to it instead."""
-        if self._fatal_crash is None:
-            return True
-        if not self._fatal_crash.done():
-            self._fatal_crash.set_result(error)
-        return False
+        """Report a crash to `run_first_start` if that is waiting, and return whether the child may be restarted."""
+        if self._first_crash is not None and not self._first_crash.done():
+            self._first_crash.set_result(error)
+        return self._restarts_allowed
 
     async def stop(self, child: Child) -> None:
         """Stop a child gracefully and forget it."""

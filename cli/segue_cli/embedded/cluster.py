@@ -5,6 +5,12 @@ are chosen once per run, so a restarted process keeps its port and its GPUs.
 
 `segue up`, the demo and the end-to-end tests call `run_cluster` with a `ClusterSpec`. `Cluster.start` shows the order
 of the steps. A `children.Supervisor` runs each process as a `Child`, and restarts it after a crash.
+
+A model's source is what the user gave: a Hugging Face id, an S3 URL, a folder or `tiny`. Its served name is what
+clients put into their requests. A `target` is a gRPC address of the form HOST:PORT.
+
+The services inherit the user's `SEGUE_*` variables, but a setting that this module passes overrides its variable. So
+where a value is meant only as a default, this module reads the user's variable itself, and prefers that.
 """
 
 from __future__ import annotations
@@ -16,7 +22,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import grpc.aio
 from prometheus_client.parser import text_string_to_metric_families
@@ -39,7 +45,7 @@ from segue_cli.embedded.models import (
     prepare,
     served_name,
 )
-from segue_cli.embedded.placement import Gpu, place
+from segue_cli.embedded.placement import Gpu, Placement, place
 from segue_cli.embedded.polling import WaitTimeoutError, poll
 from segue_cli.embedded.ports import LOOPBACK, HostError, NoFreePortError, PortTakenError, port_is_free
 from segue_cli.embedded.remote import RemoteServer
@@ -68,13 +74,14 @@ START_ERRORS = (
 
 _RAM_SHARE = 0.1
 """Fraction of the memory that the workers' RAM tiers split equally."""
-_SSD_SHARE = 0.35
-"""Fraction of the disk budget that the workers' SSD tiers split equally.
 
-The disk budget is the space for all of the cluster's caches together, which `state.cache_budget_bytes` chooses.
-"""
+# The disk budget, which `cache_budget_bytes` chooses, is the space for all of the cluster's caches together. The shares
+# below add up to 0.92 of it. The remainder allows for metadata, and for eviction lagging behind.
+_SSD_SHARE = 0.35
+"""Fraction of the disk budget that the workers' SSD tiers split equally."""
 _BUCKET_SHARES = {"cache_budget_bytes": 0.45, "temporary_image_bytes": 0.1, "decision_bytes": 0.02}
-"""Fractions of the disk budget, by catalog setting. The rest allows for metadata, and for eviction lagging behind."""
+"""Fraction of the disk budget for each catalog setting that limits a part of the bucket."""
+
 _TLS_FILES = {"tls_cert_file": "tls.crt", "tls_key_file": "tls.key", "tls_ca_file": "ca.crt"}
 """The file that each TLS setting names, in a role's folder within `ClusterSpec.tls_dir`."""
 _CALL_TIMEOUT_S = 30.0
@@ -136,10 +143,19 @@ class ClusterSpec:
     restart: bool = True
     tls_dir: Path | None = None
 
+    @property
+    def workers_run_model(self) -> bool:
+        """Whether the workers hold the model and its KV cache themselves, and so use a device and an SSD tier."""
+        return self.engine in ("native", "vllm")
+
+    @property
+    def requires_api_key(self) -> bool:
+        return "keys_file" in self.ingress_settings
+
 
 @dataclass(eq=False)
 class WorkerHandle:
-    """A worker's process, with its served model, gRPC address (`target`) and SSD tier (`chunk_dir`)."""
+    """A worker's process, with its model's served name, gRPC address (`target`) and SSD tier (`chunk_dir`)."""
 
     name: str
     model: str
@@ -149,23 +165,32 @@ class WorkerHandle:
     child: Child
 
 
-class _PlannedWorker(NamedTuple):
-    """The name of the model that a worker will serve, and the settings that only this worker has."""
+@dataclass(frozen=True)
+class _PlannedWorker:
+    """What is decided about a worker before anything starts.
 
+    Attributes:
+        name: The worker's id, such as `worker-0`.
+        model: The served name of its model.
+        placement: Its GPUs, and its fraction of their memory.
+        server: With the remote engine, the vLLM server that it uses.
+    """
+
+    name: str
     model: str
-    own_settings: dict[str, str]
+    placement: Placement
+    server: RemoteServer | None
 
 
 class Cluster:
-    """The processes and addresses of a running cluster. A `target` is a gRPC address of the form HOST:PORT.
+    """The processes and addresses of a running cluster.
 
     Attributes:
         etcd_server, s3_server: The addresses and credentials of the two stores. `start` sets them.
         etcd, s3, catalog, routers, ingresses: The processes. `start` creates them.
         workers: The workers, by name.
         model_folders: The folder of each model, by served name.
-        placements: The GPUs of each worker, by its name. If several workers share GPUs, their placements also give
-            each one's fraction of the memory, and the index of the previous worker on the same GPUs.
+        placements: The GPUs of each worker, by its name.
         context_lengths: The tokens of context that each worker reported at the start, by its name.
         tenant_secret: The secret from which tenant salts are derived, in hex.
     """
@@ -187,16 +212,13 @@ class Cluster:
         self._supervisor = supervisor
         self._progress = progress
 
-        self._models = _model_sources(spec)
-        self._model_settings = settings_by_model(spec.model_options, self._models)
+        self._model_sources = _sources_by_served_name(spec)
+        self._model_settings = settings_by_model(spec.model_options, self._model_sources)  # Also by served name.
 
-        # The remote engine has one worker for each server.
-        num_workers = len(spec.servers) or spec.workers * len(self._models)
-        self._worker_names = [f"worker-{index}" for index in range(num_workers)]
-        placements = place(num_workers, spec.gpus, spec.gpus_per_worker)
-        self.placements = dict(zip(self._worker_names, placements, strict=True))
+        self._planned_workers = _plan_workers(spec)
+        self.placements = {planned.name: planned.placement for planned in self._planned_workers}
         # The size of each worker's RAM tier. A worker's own default assumes that it has its container to itself.
-        self._ram_bytes = int(_RAM_SHARE * host_memory_bytes() / max(1, num_workers))
+        self._ram_bytes = int(_RAM_SHARE * host_memory_bytes() / max(1, len(self._planned_workers)))
 
         self._catalog_address = ServiceAddress.allocate()
         self._ingress_addresses = [
@@ -269,22 +291,26 @@ class Cluster:
         return open_channel(target, transport, server)
 
     async def start(self) -> None:
-        """Start all processes in dependency order, and wait until requests can reach every worker."""
-        disk_bytes = await asyncio.to_thread(cache_budget_bytes, self.spec.state, len(self.spec.gpus))
+        """Start all processes in dependency order, and wait until requests can reach every worker.
+
+        Each call of `_progress` names the next step, and gives a rough fraction for the progress bar.
+        """
+        disk_budget_bytes = await asyncio.to_thread(cache_budget_bytes, self.spec.state, len(self.spec.gpus))
         await self._start_stores_and_fetch_models()
-        # Empty the SSD tiers of workers that only an earlier run had. The models are checked first, so that a mistyped
-        # command deletes nothing.
-        workers_with_ssd = self._worker_names if self.spec.engine in ("native", "vllm") else []
+
+        # An earlier run may have had more workers, whose SSD tiers would now waste space. They are emptied only after
+        # the models have been found, so that a mistyped command deletes nothing.
+        workers_with_ssd = [planned.name for planned in self._planned_workers] if self.spec.workers_run_model else []
         await asyncio.to_thread(empty_unused_ssd_tiers, self.spec.state, workers_with_ssd)
 
         self._progress("starting the catalog", 0.4)
-        await self._start_catalog(disk_bytes)
-        await self._remove_earlier_names()
+        await self._start_catalog(disk_budget_bytes)
+        await self._remove_stale_model_names()
 
         # The workers are spawned before the routers, so that they stop after them. A draining worker that still had a
         # router would wait for the next turns of its conversations.
         self._progress("starting the router and the ingress, loading the workers", 0.5)
-        await self._spawn_workers(disk_bytes)
+        await self._spawn_workers(disk_budget_bytes)
         self._spawn_routers()
         self._spawn_ingresses()
         for count, worker in enumerate(self.workers.values(), 1):
@@ -300,15 +326,15 @@ class Cluster:
     async def kill_all(self) -> None:
         """Send SIGKILL to every process at once, and wait until all have restarted and found each other.
 
-        The caller should check `etcd_server.safe_to_kill` first.
+        The caller should check `etcd_server.safe_to_kill` first, since some etcd releases lose data when killed.
 
         Raises:
             RuntimeError: One of `START_ERRORS`, if the cluster does not come back.
         """
-        restarts = {child: child.restarts for child in self.children}
-        for child in restarts:
+        restarts_before = {child: child.restarts for child in self.children}
+        for child in restarts_before:
             child.kill()
-        for child, count in restarts.items():
+        for child, count in restarts_before.items():
             await child.wait_restarted(count + 1, child.spec.ready_timeout_s)
         await self._wait_for_discovery()
 
@@ -326,9 +352,10 @@ class Cluster:
             worker.child = self._supervisor.spawn(worker.child.spec)
 
     async def _start_stores_and_fetch_models(self) -> None:
+        """Start etcd and MinIO while the models download. This sets the stores' attributes and `model_folders`."""
         spec = self.spec
         for program in (ETCD, MINIO):
-            await ensure(program, self._progress)
+            await ensure(program, self._progress)  # This installs the program if it is missing.
 
         self._progress("starting etcd and the object store", 0.0)
         self.etcd_server = EtcdServer.in_dir(spec.state / "etcd")
@@ -337,7 +364,7 @@ class Cluster:
             async with asyncio.TaskGroup() as tasks:
                 etcd = tasks.create_task(self._supervisor.start(self.etcd_server.spec(restart=spec.restart)))
                 s3 = tasks.create_task(self._supervisor.start(self.s3_server.spec(restart=spec.restart)))
-                folders = {name: tasks.create_task(self._prepare(name)) for name in self._models}
+                folders = {name: tasks.create_task(self._fetch_model(name)) for name in self._model_sources}
         except ExceptionGroup as group:
             # Callers expect a plain error. Before Python 3.11.4, `except*` would wrap it in a group again.
             raise group.exceptions[0] from None
@@ -346,23 +373,24 @@ class Cluster:
         self.s3 = s3.result()
         self.model_folders = {name: task.result() for name, task in folders.items()}
 
-    async def _prepare(self, name: str) -> Path:
-        """Download and check the model that is served as `name`, and return its folder."""
-        settings = {**self._model_settings[name], **self.spec.worker_settings}
+    async def _fetch_model(self, model: str) -> Path:
+        """Download and check the model with this served name, and return its folder."""
+        settings = {**self._model_settings[model], **self.spec.worker_settings}
         tokenizer = settings.get("tokenizer") or os.environ.get("SEGUE_WORKER_TOKENIZER")
         return await prepare(
-            self._models[name], self.spec.model_cache, self._progress, self.spec.engine, tokenizer, settings
+            self._model_sources[model], self.spec.model_cache, self._progress, self.spec.engine, tokenizer, settings
         )
 
-    async def _start_catalog(self, disk_bytes: int) -> None:
-        """Start the catalog, whose limits on the bucket are shares of `disk_bytes` unless the user has set them."""
+    async def _start_catalog(self, disk_budget_bytes: int) -> None:
+        """Start the catalog, whose limits on the bucket are shares of the disk budget unless the user has set them."""
         settings = {"etcd_endpoint": self.etcd_server.endpoint, **self.s3_server.service_settings}
         for setting, share in _BUCKET_SHARES.items():
-            settings[setting] = os.environ.get(f"SEGUE_CATALOG_{setting.upper()}") or str(int(share * disk_bytes))
+            default = int(share * disk_budget_bytes)
+            settings[setting] = os.environ.get(f"SEGUE_CATALOG_{setting.upper()}") or str(default)
         self.catalog = self._spawn("catalog", self._catalog_address, settings)
         await self.catalog.wait_started()
 
-    async def _remove_earlier_names(self) -> None:
+    async def _remove_stale_model_names(self) -> None:
         """Remove the served model names that an earlier run left in the catalog. Their KV cache stays.
 
         The API would otherwise list those models, and use their chat templates.
@@ -373,49 +401,30 @@ class Cluster:
             for served in listing.names:  # Setting a name without any variant removes it.
                 await catalog.SetName(registration_pb2.SetNameRequest(name=served.name), timeout=_CALL_TIMEOUT_S)
 
-    async def _spawn_workers(self, disk_bytes: int) -> None:
+    async def _spawn_workers(self, disk_budget_bytes: int) -> None:
         """Spawn all workers. Wait for a worker only if the next one on its GPUs cannot start before it is ready."""
-        ssd_bytes = int(_SSD_SHARE * disk_bytes / max(1, len(self._worker_names)))
-        for index, planned in enumerate(self._planned_workers()):
-            name = self._worker_names[index]
-            previous_index = self.placements[name].previous_worker
+        ssd_bytes = int(_SSD_SHARE * disk_budget_bytes / max(1, len(self._planned_workers)))
+        for planned in self._planned_workers:
+            previous_index = planned.placement.previous_worker  # The last worker before it on the same GPUs.
             if self.workers_start_sequentially and previous_index is not None:
-                previous = self.workers[self._worker_names[previous_index]]
+                previous = self.workers[self._planned_workers[previous_index].name]
                 await previous.child.wait_started()
 
-            self._spawn_worker(name, planned.model, ssd_bytes, planned.own_settings)
+            self._spawn_worker(planned, ssd_bytes)
             if self.spec.engine == "vllm":
-                self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
+                self._progress(f"{planned.name} is starting vLLM, which can take minutes", 0.5)
 
-    def _planned_workers(self) -> list[_PlannedWorker]:
-        planned = []
-        if self.spec.engine == "remote":
-            for server in self.spec.servers:
-                own_settings = {"engine_url": server.url, "engine_model": server.engine_model}
-                planned.append(_PlannedWorker(server.name, own_settings))
-        else:
-            for model in self.model_folders:
-                planned += [_PlannedWorker(model, own_settings={}) for _ in range(self.spec.workers)]
-        return planned
-
-    def _spawn_worker(self, name: str, model: str, ssd_bytes: int, own_settings: Mapping[str, str]) -> None:
-        spec = self.spec
+    def _spawn_worker(self, planned: _PlannedWorker, ssd_bytes: int) -> None:
         address = ServiceAddress.allocate()
-        placement = self.placements[name]
-        chunk_dir = spec.state / "workers" / name
+        chunk_dir = self.spec.state / "workers" / planned.name
 
-        # Most workers get the folder that `_prepare` returned. A vLLM worker gets the user's own hub id or path, since
-        # it must tell the two apart: it may run model code from the user's folder, but not from a download.
-        source = self._models[model]
-        keeps_source = spec.engine == "vllm" and not source.startswith("s3://")
-
-        # These settings override the variables that the process inherits, so a user's variable is checked first.
+        # Later entries override earlier ones, and the spec's `worker_settings` override all others.
         settings = {
-            "worker_id": name,
-            "engine": spec.engine,
-            "model": source if keeps_source else str(self.model_folders[model]),
-            "served_model_name": model,
-            "cache_dir": str(spec.model_cache),
+            "worker_id": planned.name,
+            "engine": self.spec.engine,
+            "model": self._model_to_load(planned.model),
+            "served_model_name": planned.model,
+            "cache_dir": str(self.spec.model_cache),
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
             "chunk_dir_cap": os.environ.get("SEGUE_WORKER_CHUNK_DIR_CAP") or str(ssd_bytes),
@@ -423,20 +432,38 @@ class Cluster:
             "min_tail_prefill_ms": os.environ.get("SEGUE_WORKER_MIN_TAIL_PREFILL_MS") or "0",
             "ram_bytes": os.environ.get("SEGUE_WORKER_RAM_BYTES") or str(self._ram_bytes),
             **self.s3_server.service_settings,
-            **self._model_settings[model],
-            **own_settings,
+            **self._model_settings[planned.model],
         }
-        if spec.engine in ("native", "vllm"):
-            num_workers = spec.workers * len(self.model_folders)
-            cores_per_worker = max(1, machine.usable_cores() // num_workers)
-            settings |= {"device": spec.device, "threads": str(spec.threads or cores_per_worker)}
-            fraction = os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or placement.memory_fraction
-            if fraction:
-                settings["gpu_memory_utilization"] = str(fraction)
-        settings |= spec.worker_settings
+        if planned.server is not None:
+            settings |= {"engine_url": planned.server.url, "engine_model": planned.server.engine_model}
+        if self.spec.workers_run_model:
+            settings |= self._device_settings(planned.placement)
+        settings |= self.spec.worker_settings
 
-        child = self._spawn("worker", address, settings, name, placement.gpus)
-        self.workers[name] = WorkerHandle(name, model, address.target, address.metrics_url, chunk_dir, child)
+        child = self._spawn("worker", address, settings, planned.name, planned.placement.gpus)
+        self.workers[planned.name] = WorkerHandle(
+            planned.name, planned.model, address.target, address.metrics_url, chunk_dir, child
+        )
+
+    def _model_to_load(self, model: str) -> str:
+        """Return a worker's `model` setting, which is usually the downloaded folder of the model with this served name.
+
+        A vLLM worker gets the user's own hub id or path instead, since it must tell the two apart: it may run model
+        code from the user's folder, but not from a download.
+        """
+        source = self._model_sources[model]
+        if self.spec.engine == "vllm" and not source.startswith("s3://"):
+            return source
+        return str(self.model_folders[model])
+
+    def _device_settings(self, placement: Placement) -> dict[str, str]:
+        """Return the settings that give a worker its device, and its part of the cores and of the GPU memory."""
+        cores_per_worker = max(1, machine.usable_cores() // len(self._planned_workers))
+        settings = {"device": self.spec.device, "threads": str(self.spec.threads or cores_per_worker)}
+        fraction = os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or placement.memory_fraction
+        if fraction:
+            settings["gpu_memory_utilization"] = str(fraction)
+        return settings
 
     def _spawn_routers(self) -> None:
         settings = {"catalog": self.catalog_target, **self.spec.router_settings}
@@ -474,11 +501,14 @@ class Cluster:
         return self._supervisor.spawn(child_spec)
 
     async def _wait_for_discovery(self) -> None:
-        """Wait until every router knows all workers and every ingress all models, which `/readyz` does not imply."""
+        """Wait until every router knows all workers and every ingress all models, which `/readyz` does not imply.
+
+        This sets `context_lengths`, which the routers learn from the workers' heartbeats.
+        """
         for target in self.router_targets:
             async for _ in poll(f"the router at {target} receives heartbeats from {', '.join(self.workers)}"):
                 with suppress(grpc.aio.AioRpcError):  # The supervisor reports a crash, with its cause.
-                    self.context_lengths = await _connected_workers(self, target)
+                    self.context_lengths = await _read_context_lengths(self, target)
                     if self.context_lengths.keys() >= set(self.workers):
                         break
 
@@ -489,13 +519,28 @@ class Cluster:
                         break
 
 
-def _model_sources(spec: ClusterSpec) -> dict[str, str]:
+def _sources_by_served_name(spec: ClusterSpec) -> dict[str, str]:
     """Return the hub id, S3 URL or folder of each model, by the name under which it is served."""
     if spec.engine == "echo":
         return {"echo": "tiny"}  # Echo workers publish the tiny model's tokenizer.
     if spec.engine == "remote":
         return {server.name: server.model for server in spec.servers}
     return {served_name(model): model for model in spec.models}
+
+
+def _plan_workers(spec: ClusterSpec) -> list[_PlannedWorker]:
+    """Plan one worker for each server of the remote engine, or else `spec.workers` for each model."""
+    is_remote = spec.engine == "remote"
+    if is_remote:
+        model_of_worker = [server.name for server in spec.servers]
+    else:
+        model_of_worker = [model for model in _sources_by_served_name(spec) for _ in range(spec.workers)]
+
+    placements = place(len(model_of_worker), spec.gpus, spec.gpus_per_worker)
+    return [
+        _PlannedWorker(f"worker-{index}", model, placements[index], server=spec.servers[index] if is_remote else None)
+        for index, model in enumerate(model_of_worker)
+    ]
 
 
 def host_memory_bytes() -> int:
@@ -526,7 +571,7 @@ async def run_cluster(
             yield cluster
 
 
-async def _connected_workers(cluster: Cluster, router_target: str) -> dict[str, int]:
+async def _read_context_lengths(cluster: Cluster, router_target: str) -> dict[str, int]:
     """Return the context length of each worker from which the router has a heartbeat."""
     async with cluster.open_channel(router_target, Role.ROUTER) as channel:
         router = router_pb2_grpc.RouterStub(channel)

@@ -103,7 +103,10 @@ def _check_keys_file(path: Path | None) -> Path | None:
 
 
 def _resolve_host(value: str | None) -> str | None:
-    """Resolve `--host` to an IP address of this machine. Even the machine's own name may give a loopback address."""
+    """Resolve `--host` to an IP address of this machine.
+
+    Later steps need the address to tell whether it is loopback, which even the machine's own name may resolve to.
+    """
     if value is None:
         return None
     host = value.strip("[]")
@@ -115,14 +118,19 @@ def _resolve_host(value: str | None) -> str | None:
 
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        *_, address = socket.getaddrinfo(host, 0, family)[0]
-        host = str(address[0])
-        port_is_free(0, host)  # This raises HostError if the address belongs to another machine.
+        _family, _type, _protocol, _name, socket_address = socket.getaddrinfo(host, 0, family)[0]
+        host = str(socket_address[0])
+        _require_local_address(host)
     except (OSError, UnicodeError) as error:
         raise typer.BadParameter(f"cannot resolve {host} ({error})") from None
     except HostError as error:
         raise typer.BadParameter(str(error)) from None
     return host
+
+
+def _require_local_address(host: str) -> None:
+    """Raise `HostError` if the address belongs to another machine. Trying to bind any port on it reveals that."""
+    port_is_free(0, host)
 
 
 def _refuse_listen_variables() -> None:
@@ -136,7 +144,7 @@ def _refuse_listen_variables() -> None:
 
 
 class _EngineChoice(NamedTuple):
-    """The workers' engine, and the worker settings that belong to it."""
+    """The workers' engine, which is `echo` with `--echo`, and the worker settings that belong to it."""
 
     name: EngineName
     settings: dict[str, str]
@@ -185,15 +193,16 @@ def _choose_devices(engine: EngineName, device: str, settings: Mapping[str, str]
         return _Devices("cpu")
 
     python = os.path.expanduser(settings.get("vllm_python", sys.executable))  # noqa: PTH111 - keeps a "./" prefix
+    compiles_kernels = engine == "vllm"
     try:
-        gpus = find_gpus(device, python, needs_compiler=engine == "vllm")
+        gpus = find_gpus(device, python, needs_compiler=compiles_kernels)
     except GpuError as error:
         typer.echo(str(error), err=True)
         raise typer.Exit(1) from None
     if not gpus:
         return _Devices("cpu")
 
-    needed = gpus_per_worker(settings.get("vllm_args", ""))
+    needed = gpus_per_worker(settings.get("vllm_args", ""))  # vLLM's tensor parallel size, or else 1.
     if needed > len(gpus):
         raise typer.BadParameter(
             f"each worker needs {needed} GPUs, but --device {device} gives {len(gpus)}: lower the parallel size",
@@ -202,21 +211,22 @@ def _choose_devices(engine: EngineName, device: str, settings: Mapping[str, str]
     return _Devices("cuda", gpus, gpus_per_worker=needed)
 
 
-def _default_workers(engine: EngineName, devices: _Devices, models: int) -> int:
-    """Return enough workers per model to use all GPUs, if `--workers` is not given."""
+def _default_workers(engine: EngineName, devices: _Devices, num_models: int) -> int:
+    """Return the default of `--workers`: enough per model to use all GPUs, as far as the host's memory allows."""
     from segue_cli.embedded.cluster import host_memory_bytes
 
-    to_fill_gpus = workers_to_fill(len(devices.gpus), devices.gpus_per_worker, models, host_memory_bytes())
+    to_fill_gpus = workers_to_fill(len(devices.gpus), devices.gpus_per_worker, num_models, host_memory_bytes())
     # A failover needs two workers. Two native workers are small enough to share a device, but two of vLLM are not.
     minimum = 1 if engine == "vllm" else 2
     return max(to_fill_gpus, minimum)
 
 
 def _find_servers(engine: EngineName, urls: list[str], models: list[str], workers: int | None) -> list[RemoteServer]:
-    """Check the remote engine's options, and ask each server for its model."""
+    """Check the remote engine's options, and ask each server for its model. Other engines have no servers."""
     from segue_cli.embedded.remote import find_server
 
-    if (engine == "remote") != bool(urls):
+    is_remote = engine == "remote"
+    if (is_remote and not urls) or (urls and not is_remote):
         raise typer.BadParameter("--engine remote and --engine-url need each other, and exclude --echo")
     if urls and (workers or len(models) > 1):
         raise typer.BadParameter("each --engine-url gets one worker: remove --workers, and give at most one --model")
@@ -227,6 +237,22 @@ def _find_servers(engine: EngineName, urls: list[str], models: list[str], worker
         return [asyncio.run(find_server(url, model)) for url in distinct_urls]
     except (SettingsError, StartError) as error:
         raise typer.BadParameter(str(error), param_hint="--engine-url") from None
+
+
+def _worker_settings_for_up(engine: _EngineChoice, chat_template_date: datetime | None) -> dict[str, str]:
+    """Return the engine's settings, with the defaults in which `segue up` differs from a worker on its own."""
+    from segue_cli.embedded.vllm import worker_arguments
+
+    settings = dict(engine.settings)
+    if engine.name == "native":
+        # On a CPU, `auto` keeps the weights in float16 if that can represent them, which speeds up decoding.
+        settings["quantization"] = os.environ.get("SEGUE_WORKER_QUANTIZATION") or "auto"
+    if engine.name == "vllm":
+        # This adds `--max-model-len auto`, unless the user has set a context length.
+        settings["vllm_args"] = worker_arguments(settings["vllm_args"])
+    if chat_template_date:
+        settings["chat_template_date"] = chat_template_date.date().isoformat()
+    return settings
 
 
 def up(
@@ -308,36 +334,30 @@ def up(
     require_extra(*extras, needed_by="`segue up`")
     from segue_cli import up as up_command
     from segue_cli.embedded.cluster import ClusterSpec
-    from segue_cli.embedded.vllm import worker_arguments
 
+    given_models = model or []  # `--model` may be repeated.
     _refuse_listen_variables()
-    engine_name, settings = _choose_engine(engine, echo, vllm_python, vllm_args)
-    servers = _find_servers(engine_name, engine_url or [], model or [], workers)
-
-    if engine_name == "native":
-        settings["quantization"] = os.environ.get("SEGUE_WORKER_QUANTIZATION") or "auto"
-    if engine_name == "vllm":
-        settings["vllm_args"] = worker_arguments(settings["vllm_args"])
-    if chat_template_date:
-        settings["chat_template_date"] = chat_template_date.date().isoformat()
+    chosen_engine = _choose_engine(engine, echo, vllm_python, vllm_args)
+    servers = _find_servers(chosen_engine.name, engine_url or [], given_models, workers)
+    settings = _worker_settings_for_up(chosen_engine, chat_template_date)
 
     ingress_settings = {"keys_file": str(keys.absolute())} if keys else {}
     # There is only one router, so streams must outlast its restart.
     ingress_settings["router_wait_s"] = os.environ.get("SEGUE_INGRESS_ROUTER_WAIT_S") or "30"
 
-    devices = _choose_devices(engine_name, device, settings)
-    models = tuple(dict.fromkeys(model or [DEFAULT_MODEL]))  # A model that is given twice runs once.
+    devices = _choose_devices(chosen_engine.name, device, settings)
+    models = tuple(dict.fromkeys(given_models or [DEFAULT_MODEL]))  # A model that is given twice runs once.
     spec = ClusterSpec(
         state=state.absolute(),
         models=models,
-        workers=workers or _default_workers(engine_name, devices, len(models)),
+        workers=workers or _default_workers(chosen_engine.name, devices, len(models)),
         device=devices.device,
         gpus=devices.gpus,
         gpus_per_worker=devices.gpus_per_worker,
         threads=threads,
         host=host or LOOPBACK,
         port=up_command.default_port(host or LOOPBACK) if port is None else port,
-        engine=engine_name,
+        engine=chosen_engine.name,
         servers=tuple(servers),
         worker_settings=settings,
         model_options={
@@ -371,8 +391,8 @@ def demo(
     from segue_cli.demo import command
     from segue_cli.embedded.cluster import ClusterSpec
 
-    engine_name, settings = _choose_engine(engine, echo, vllm_python, vllm_args)
-    devices = _choose_devices(engine_name, device, settings)
+    chosen_engine = _choose_engine(engine, echo, vllm_python, vllm_args)
+    devices = _choose_devices(chosen_engine.name, device, chosen_engine.settings)
     spec = ClusterSpec(
         state=Path(),  # The demo replaces this with a temporary folder.
         models=(model,),
@@ -380,7 +400,7 @@ def demo(
         gpus=devices.gpus,
         gpus_per_worker=devices.gpus_per_worker,
         threads=threads,
-        engine=engine_name,
-        worker_settings=settings,
+        engine=chosen_engine.name,
+        worker_settings=chosen_engine.settings,
     )
     raise typer.Exit(command.run(spec, report))

@@ -40,7 +40,7 @@ class KeyStoreError(Exception):
 class KeyStore(Protocol):
     """Reads and edits one keys file, wherever it is stored. The methods raise `KeyStoreError`.
 
-    `KeysInFile` implements this for a file on this machine, and `kubernetes.connection.KeysInSecret` for a Secret.
+    `KeysInFile` implements this for a file on this machine, and `kubernetes.keys.KeysInSecret` for a Secret.
 
     Attributes:
         name: How messages refer to the keys file: its path, or its Secret and namespace.

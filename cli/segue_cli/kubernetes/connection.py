@@ -4,40 +4,34 @@
 a loopback port that a `forward.Forward` relays to one of the service's pods. The credentials come from the Secrets of
 Segue's chart. This works whether the chart was installed through Helm or through its rendered manifests.
 
+`API_KEY` and `TENANT` are the names of two Secrets, and `API_KEY_FILE` and `TENANT_FILE` are the entries within them.
+A Job of the chart creates these Secrets during the installation.
+
 The commands block, so the forwards run on an event loop in a background thread.
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import tempfile
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from concurrent.futures import Future, wait
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-from segue.secrets.definitions import API_KEY, API_KEY_FILE, KEYS, KEYS_FILE, TENANT, TENANT_FILE, Manifest, Secret
+from segue.secrets.definitions import API_KEY, API_KEY_FILE, TENANT, TENANT_FILE, Secret
 from segue.service.transport import Transport
 from segue_cli.connection import NO_API_KEY, Connection, ConnectionOptions, Target, parse_tenant_secret
-from segue_cli.keys.editor import Draft, KeyStore, KeyStoreError, apply_change
+from segue_cli.keys.editor import KeyStore
+from segue_cli.kubernetes.certificate import Certificate, fetch_certificate
 from segue_cli.kubernetes.forward import Forward, first_of
-from segue_cli.kubernetes.kubectl import ConflictError, ForbiddenError, Kubectl, KubernetesError, secret_data
-from segue_ingress.tenants.keys_file import KeysFile, KeysFileError, parse
-
-T = TypeVar("T")
+from segue_cli.kubernetes.keys import KeysInSecret
+from segue_cli.kubernetes.kubectl import ForbiddenError, Kubectl, KubernetesError, secret_data
 
 _PORTS = {"segue-router": 7000, "segue-catalog": 7000, "segue-ingress": 8000, "segue-minio": 9000}
 _BUNDLED_S3_ENDPOINT = "https://segue-minio:9000"
-# The Secrets with a client certificate, in order of preference. The viewer's allows the commands that change nothing.
-_CERTIFICATES = ("segue-operator-tls", "segue-viewer-tls")
-# How often the certificate is read again. An ordinary renewal comes weeks before the expiry, and is not urgent. But
-# after the CA is replaced, new connections fail until the next read.
-_CERTIFICATE_REFRESH_S = 60.0
-_MAX_EDIT_ATTEMPTS = 10
 
 
 class KubernetesConnection(Connection):
@@ -53,7 +47,7 @@ class KubernetesConnection(Connection):
         self._background = _BackgroundLoop()
         self._resources.callback(self._background.close)
         self._forwards: dict[str, Forward] = {}  # By service name. Each is started on first use.
-        self._certificate: _Certificate | None = None  # It is fetched on first use.
+        self._certificate: Certificate | None = None  # It is fetched on first use.
 
     def router(self) -> Target:
         return self._target("segue-router", required=True)
@@ -91,18 +85,18 @@ class KubernetesConnection(Connection):
     def s3_settings(self) -> dict[str, str]:
         """Read the `s3_*` settings from the catalog's Deployment and Secret.
 
-        If the cluster has no static keys, the result has none either, and this machine's AWS credential chain applies.
+        If the cluster has no static credentials, neither has the result. This machine's AWS credentials then apply.
         """
         deployment = self._kubectl.require("deployment", "segue-catalog", "install the chart again")
         container = deployment["spec"]["template"]["spec"]["containers"][0]
         variables = {entry["name"]: entry.get("value") for entry in container["env"]}
-        keys = self._secret("segue-catalog-s3")
+        credentials = self._secret("segue-catalog-s3")
         found = {
             "s3_endpoint": variables.get("SEGUE_CATALOG_S3_ENDPOINT"),
             "s3_bucket": variables.get("SEGUE_CATALOG_S3_BUCKET"),
             "s3_region": variables.get("SEGUE_CATALOG_S3_REGION"),
-            "s3_access_key": keys.get("access-key", b"").decode(),
-            "s3_secret_key": keys.get("secret-key", b"").decode(),
+            "s3_access_key": credentials.get("access-key", b"").decode(),
+            "s3_secret_key": credentials.get("secret-key", b"").decode(),
         }
         settings = {name: value for name, value in found.items() if value}
 
@@ -132,7 +126,8 @@ class KubernetesConnection(Connection):
         forward = self._forwards[service]
         problem = forward.problem
         if required and problem:
-            # Segue may be uninstalled although a certificate was found, because `helm uninstall` leaves the Secrets.
+            # If Segue is not installed, this check raises a more helpful error. That is possible even though a
+            # certificate was found, because `helm uninstall` leaves the Secrets.
             self._kubectl.check_installation()
             raise KubernetesError(problem)
         return forward
@@ -141,7 +136,8 @@ class KubernetesConnection(Connection):
         """Start a forward in the background, and block until its first attempt has succeeded or failed."""
         has_called_kubectl = bool(self._forwards) or self._certificate is not None
         if not has_called_kubectl:
-            # The first call of kubectl must have the terminal, in case the user has to log in.
+            # kubectl may ask the user to log in, which a forward in the background cannot do. So make one call in
+            # the foreground first.
             self._kubectl.check_installation()
 
         forward = Forward(self._kubectl, service, _PORTS[service])
@@ -154,38 +150,14 @@ class KubernetesConnection(Connection):
         return forward
 
     def _transport(self) -> Transport:
+        """Return the TLS files in the options, or else the cluster's client certificate."""
         options = self._options
         if options.ca_file or options.cert_file or options.key_file:
             return super()._transport()
         if self._certificate is None:
-            self._certificate = self._fetch_certificate()
+            self._certificate = fetch_certificate(self._kubectl)
             self._background.start(self._certificate.follow_renewals(self._kubectl))
-        return Transport(
-            ca_file=_CertificateFile(self._certificate, "ca.crt"),
-            cert_file=_CertificateFile(self._certificate, "tls.crt"),
-            key_file=_CertificateFile(self._certificate, "tls.key"),
-        )
-
-    def _fetch_certificate(self) -> _Certificate:
-        """Return the first of `_CERTIFICATES` that exists and that the user may read."""
-        refusals = []
-        for name in _CERTIFICATES:
-            try:
-                files = self._secret(name)
-            except ForbiddenError as error:
-                refusals.append(error)
-                continue
-            if files:
-                return _Certificate(name, files)
-
-        if refusals:
-            raise refusals[0]
-        self._kubectl.check_installation()
-        raise KubernetesError(
-            f"namespace {self._kubectl.namespace} has no Secret {_CERTIFICATES[0]}: wait until the chart's Job or "
-            "cert-manager has created it. After `segue secrets`, pass the files in segue-secrets/operator as "
-            "--ca-file, --cert-file and --key-file"
-        )
+        return self._certificate.transport()
 
     def _secret(self, name: str) -> Secret:
         """Return a Secret's values, which are empty if it does not exist."""
@@ -197,81 +169,6 @@ class KubernetesConnection(Connection):
         path = Path(self._resources.enter_context(tempfile.TemporaryDirectory(prefix="segue-")), "ca.crt")
         path.write_bytes(source.read_bytes() if source else b"")
         return str(path)
-
-
-class KeysInSecret:
-    """The `KeyStore` of the keys file in the Secret that the ingresses mount."""
-
-    delay_note = "The ingresses usually see a change within a minute or two."
-
-    def __init__(self, kubectl: Kubectl) -> None:
-        self._kubectl = kubectl
-        self.name = f"Secret {KEYS} of namespace {kubectl.namespace}"
-
-    def read(self) -> KeysFile:
-        try:
-            return parse(Path(KEYS_FILE), _keys_text(self._fetch()))
-        except KeysFileError as error:
-            raise self._invalid(error) from None
-
-    def setup_note(self) -> str:
-        return ""  # The chart creates the Secret and mounts it.
-
-    def edit(self, change: Callable[[Draft], T], *, create: bool = False) -> T:
-        for _ in range(_MAX_EDIT_ATTEMPTS):
-            secret = self._fetch()
-            try:
-                text, result = apply_change(Path(KEYS_FILE), _keys_text(secret), change, create=create)
-            except KeysFileError as error:
-                raise self._invalid(error) from None
-            secret.setdefault("data", {})[KEYS_FILE] = base64.b64encode(text.encode()).decode()
-            # The document has the resourceVersion that was read, so Kubernetes refuses it after any other change.
-            with suppress(ConflictError):
-                self._kubectl.run("replace", "--filename=-", document=secret)
-                return result
-        raise KeyStoreError(f"{self.name} changed during each of {_MAX_EDIT_ATTEMPTS} attempts: run this again")
-
-    def _fetch(self) -> Manifest:
-        return self._kubectl.require("secret", KEYS, "wait for the chart's Job, or run `segue secrets`")
-
-    def _invalid(self, error: KeysFileError) -> KeyStoreError:
-        return KeyStoreError(f"in {self.name}, the {error}: correct it")
-
-
-def _keys_text(secret: Manifest) -> str:
-    try:
-        return secret_data(secret).get(KEYS_FILE, b"").decode()
-    except UnicodeDecodeError:
-        raise KeysFileError(Path(KEYS_FILE), "is not UTF-8 text") from None
-
-
-@dataclass(repr=False)
-class _Certificate:
-    """A TLS Secret's files. They stay in memory, so that not even `kill -9` leaves the private key on disk."""
-
-    secret_name: str
-    files: Secret
-
-    async def follow_renewals(self, kubectl: Kubectl) -> None:
-        """Keep `files` up to date until cancelled."""
-        while True:
-            await asyncio.sleep(_CERTIFICATE_REFRESH_S)
-            with suppress(KubernetesError):  # The previous files stay in use.
-                self.files = secret_data(await kubectl.get_in_background("secret", self.secret_name))
-
-
-@dataclass(frozen=True)
-class _CertificateFile:
-    """One of a `_Certificate`'s files. `Transport` accepts it in place of a path, and so sees each renewal."""
-
-    certificate: _Certificate
-    name: str
-
-    def read_bytes(self) -> bytes:
-        return self.certificate.files.get(self.name, b"")
-
-    def __str__(self) -> str:
-        return f"{self.name} in Secret {self.certificate.secret_name}"
 
 
 class _BackgroundLoop:

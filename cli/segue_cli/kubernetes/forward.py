@@ -5,9 +5,9 @@ loss of its pod only by failing the next connection. A `Forward` therefore liste
 
     command -> Forward.address -> kubectl port-forward -> pod
 
-`connection` starts one `Forward` for each service that a command needs. The `Forward` chooses the pod and watches it.
-As soon as that pod is terminating or unready, new connections go through a new kubectl to another pod. The previous
-kubectl stays until its connections have ended, so a running stream can finish.
+A command has one `Forward` for each service that it needs. The `Forward` chooses the pod and watches it. As soon as
+that pod is terminating or unready, new connections go through a new kubectl process to another pod. The previous
+process is retired, but stays until its connections have ended, so a running stream can finish.
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ _POD_STATE = '{.metadata.deletionTimestamp}{.status.conditions[?(@.type=="Ready"
 
 
 @dataclass
-class _PodForward:
+class _ForwardProcess:
     """One running `kubectl port-forward`.
 
     Attributes:
         pod: The name of the pod that it leads to.
-        port: The loopback port on which kubectl listens.
+        local_port: The loopback port on which kubectl listens.
         error: Why kubectl could not start.
         started: Set when kubectl listens, or has failed to start.
-        connections: The tasks that relay through this kubectl.
+        connections: The tasks that relay through it.
         exited: Set when kubectl has ended.
-        replaced: Set when new connections no longer use this kubectl.
+        retired: Set when new connections no longer use this kubectl process.
     """
 
     pod: str
-    port: int = 0
+    local_port: int = 0
     error: KubernetesError | None = None
     started: asyncio.Event = field(default_factory=asyncio.Event)
     connections: set[asyncio.Task[None]] = field(default_factory=set)
     exited: asyncio.Event = field(default_factory=asyncio.Event)
-    replaced: asyncio.Event = field(default_factory=asyncio.Event)
+    retired: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Forward:
@@ -67,9 +67,9 @@ class Forward:
         self.problem = ""
         self._kubectl = kubectl
         self._service = service
-        self._port = port
-        self._current: _PodForward | None = None  # The kubectl that new connections use.
-        self._available = asyncio.Event()  # Set while there is a current kubectl.
+        self._pod_port = port
+        self._current: _ForwardProcess | None = None  # The process that new connections use.
+        self._available = asyncio.Event()  # Set while there is a current process.
         self._tasks = asyncio.TaskGroup()
 
     async def run(self, on_started: Callable[[], None]) -> None:
@@ -82,67 +82,63 @@ class Forward:
 
                 while True:
                     earliest_attempt = time.monotonic() + _RETRY_S
-                    await self._wait_for_change()
-                    await asyncio.sleep(earliest_attempt - time.monotonic())
+                    if self._current is not None:
+                        await first_of(self._current.exited.wait(), self._wait_until_unready(self._current.pod))
+                    await asyncio.sleep(max(0.0, earliest_attempt - time.monotonic()))
                     await self._choose_pod()
 
     async def _choose_pod(self) -> None:
-        """Keep the current pod if it is still among `best_pods`, or else move to another. A failure sets `problem`."""
+        """Keep the current pod if it is still usable, or else move to another. A failure sets `problem`."""
         try:
             listing = await self._kubectl.get_in_background(
                 "pods", f"--selector=app.kubernetes.io/name={self._service}"
             )
-            pods = best_pods(listing["items"])
+            pods = _usable_pods(listing["items"])
             if self._current is not None and self._current.pod not in pods:
                 self._retire(self._current)
             if not pods:
                 command = f"kubectl -n {self._kubectl.namespace} get pods"
                 raise KubernetesError(f"no pod of {self._service} is running; see `{command}`")
             if self._current is None:
-                await self._start(_PodForward(pods[0]))
+                await self._start_as_current(_ForwardProcess(pods[0]))
             self.problem = ""
         except KubernetesError as error:
             self.problem = str(error)
 
-    async def _start(self, forward: _PodForward) -> None:
-        """Start kubectl, and wait until it listens and has become `_current`, or raise `KubernetesError`."""
-        self._tasks.create_task(self._run_kubectl(forward))
-        await forward.started.wait()
-        if forward.error:
-            raise forward.error
+    async def _start_as_current(self, process: _ForwardProcess) -> None:
+        """Start `_run_kubectl`, and wait until it has made the process current, or raise `KubernetesError`."""
+        self._tasks.create_task(self._run_kubectl(process))
+        await process.started.wait()
+        if process.error:
+            raise process.error
 
-    async def _run_kubectl(self, forward: _PodForward) -> None:
+    async def _run_kubectl(self, process: _ForwardProcess) -> None:
         """Run `kubectl port-forward`, and make it current as soon as it listens."""
-        arguments = ("port-forward", "--address=127.0.0.1", f"pod/{forward.pod}", f":{self._port}")
+        arguments = ("port-forward", "--address=127.0.0.1", f"pod/{process.pod}", f":{self._pod_port}")
         try:
             async with self._kubectl.start(*arguments) as output:
-                forward.port = await _read_port(output)
-                self._current = forward
+                process.local_port = await _read_port(output)
+                self._current = process
                 self._available.set()
-                forward.started.set()
+                process.started.set()
 
-                # Wait until kubectl exits by itself, or has been replaced and has no connections left.
-                await first_of(_discard(output), _wait_until_unused(forward))
-                self._retire(forward)
+                # Wait until kubectl exits by itself, or has been retired and has no connections left.
+                await first_of(_read_to_end(output), _wait_until_unused(process))
+                self._retire(process)
         except KubernetesError as error:
-            forward.error = error
+            process.error = error
         finally:
-            forward.started.set()
-            forward.exited.set()
+            process.started.set()
+            process.exited.set()
 
-    def _retire(self, forward: _PodForward) -> None:
-        """Send no further connection to this pod."""
-        forward.replaced.set()
-        if self._current is forward:
+    def _retire(self, process: _ForwardProcess) -> None:
+        """Send no further connection through this kubectl process."""
+        process.retired.set()
+        if self._current is process:
             self._current = None
             self._available.clear()
 
-    async def _wait_for_change(self) -> None:
-        """Return when the current kubectl has exited, or its pod is no longer known to be ready."""
-        if self._current is not None:
-            await first_of(self._current.exited.wait(), self._watch(self._current.pod))
-
-    async def _watch(self, pod: str) -> None:
+    async def _wait_until_unready(self, pod: str) -> None:
         """Return when the pod is no longer ready, or the watch fails. Either way, the caller lists the pods again."""
         with suppress(KubernetesError):
             async with self._kubectl.start("get", "pod", pod, "--watch", f"--output=jsonpath={_POD_STATE}") as output:
@@ -153,26 +149,26 @@ class Forward:
         self._tasks.create_task(self._relay(reader, writer))
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Copy one connection's bytes in both directions between the command and the current kubectl."""
+        """Copy one connection's bytes in both directions between the command and the current kubectl process."""
         # The client learns of any failure by the end of its connection.
         with closing(writer), suppress(OSError):
             async with asyncio.timeout(_WAIT_FOR_POD_S):
                 while self._current is None:
                     await self._available.wait()
 
-            # Register the connection, so that this kubectl is not stopped while the connection lasts.
-            forward = self._current
+            # Register the connection, so that this kubectl process is not stopped while the connection lasts.
+            process = self._current
             task = asyncio.current_task()
             assert task is not None
-            forward.connections.add(task)
-            task.add_done_callback(forward.connections.discard)
+            process.connections.add(task)
+            task.add_done_callback(process.connections.discard)
 
-            pod_reader, pod_writer = await asyncio.open_connection("127.0.0.1", forward.port)
+            pod_reader, pod_writer = await asyncio.open_connection("127.0.0.1", process.local_port)
             with closing(pod_writer):
                 await first_of(_copy(reader, pod_writer), _copy(pod_reader, writer))
 
 
-def best_pods(pods: list[Manifest]) -> list[str]:
+def _usable_pods(pods: list[Manifest]) -> list[str]:
     """Return the names of the ready pods or, if none is ready, of the running pods. Terminating pods never count.
 
     An unready router or catalog still answers, and its answers show why it is not ready.
@@ -200,17 +196,17 @@ async def _read_port(output: asyncio.StreamReader) -> int:
                     return int(match[1])
     except TimeoutError:
         raise timed_out() from None
-    raise failure(last_line)
+    raise failure(last_line)  # kubectl has exited, and its last line is the error message.
 
 
-async def _wait_until_unused(forward: _PodForward) -> None:
-    await forward.replaced.wait()
-    if forward.connections:
-        await asyncio.wait(forward.connections)
+async def _wait_until_unused(process: _ForwardProcess) -> None:
+    await process.retired.wait()
+    if process.connections:
+        await asyncio.wait(process.connections)
 
 
-async def _discard(output: asyncio.StreamReader) -> None:
-    """Read to the end. kubectl prints a line for each connection, and would block on a full pipe."""
+async def _read_to_end(output: asyncio.StreamReader) -> None:
+    """Discard the output. kubectl prints a line for each connection, and would block on a full pipe."""
     while await output.read(_BUFFER_BYTES):
         pass
 
@@ -231,4 +227,5 @@ async def first_of(*awaitables: Awaitable[object]) -> None:
     finally:
         for task in tasks:
             task.cancel()
+        # Wait for their cleanup, such as stopping kubectl, even if the caller is cancelled meanwhile.
         await run_to_completion(asyncio.wait(tasks))

@@ -16,9 +16,10 @@ For example, with chunks of 256 tokens and a window of 512, a restore of 1,024 t
     full attention   | read | read   | read   | read   |
     window of 512    |      |        | read   | read   |
 
-The first two chunks thus serve this boundary even if their window objects were never stored. The vLLM engine makes use
-of that. If a model also has full attention, an opaque group with a window is sparse: only the chunks before a few
-boundaries have its objects (docs/vllm.md, "Windows and recurrent state"). Every chunk has the other groups' objects.
+The first two chunks thus serve this boundary even if their window objects were never stored. The vLLM engine therefore
+leaves most window objects out, provided that the model also has full attention. Such an opaque group with a window is
+sparse: only the chunks before a few boundaries have its objects (docs/vllm.md, "Windows and recurrent state"). A group
+that is not sparse has an object in every chunk.
 
 The boundary may fall inside a chunk, for example because the last prompt token must be recomputed for its logits. The
 whole chunk is then fetched and its extra rows are ignored.
@@ -31,19 +32,29 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
-from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Generic, NamedTuple, TypeVar
 
 from segue.continuation.canonical import canonical_json
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking, common_chunking
 from segue.continuation.errors import IdentityError
 
-# Maps a dtype to its safetensors name and its size in bytes.
-DTYPES: dict[str, tuple[str, int]] = {"float32": ("F32", 4), "float16": ("F16", 2), "bfloat16": ("BF16", 2)}
+
+class StoredDtype(NamedTuple):
+    """How an object stores keys and values of one dtype."""
+
+    safetensors_name: str
+    size_bytes: int
+
+
+DTYPES = {"float32": StoredDtype("F32", 4), "float16": StoredDtype("F16", 2), "bfloat16": StoredDtype("BF16", 2)}
 
 STATE_WINDOW = 1  # The window, in tokens, that stands for recurrent state.
 
+# A name starts with `full`, with `w` and the window in tokens, or with `state` for recurrent state. For example:
+#     w512-raw-p16-b4096       an OpaqueGroup with 16 tokens and 4,096 bytes per page
+#     w512-kv1-d256-float32    a LayerGroup with 1 KV head of dimension 256
 _OPAQUE_NAME = re.compile(r"(?:full|(state)|w([1-9][0-9]*))-raw-p([1-9][0-9]*)-b([1-9][0-9]*)")
-_GROUP_NAME = re.compile(r"(?:full|w([1-9][0-9]*))-kv([1-9][0-9]*)-d([1-9][0-9]*)-([a-z0-9]+)")
+_LAYER_GROUP_NAME = re.compile(r"(?:full|w([1-9][0-9]*))-kv([1-9][0-9]*)-d([1-9][0-9]*)-([a-z0-9]+)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +77,7 @@ class LayerGroup:
     head_dim: int
     dtype: str
     layers: tuple[int, ...]
+    # `OpaqueGroup` computes these two attributes. They are the same for all groups of the native engine.
     recurrent: ClassVar[bool] = False
     chunking: ClassVar[Chunking] = NATIVE_CHUNKING
 
@@ -87,7 +99,7 @@ class LayerGroup:
     @property
     def tensor_bytes_per_token(self) -> int:
         """Bytes of one layer's keys (or values) for one token."""
-        return self.kv_heads * self.head_dim * DTYPES[self.dtype][1]
+        return self.kv_heads * self.head_dim * DTYPES[self.dtype].size_bytes
 
     @property
     def bytes_per_token(self) -> int:
@@ -112,7 +124,7 @@ class OpaqueGroup:
     Attributes:
         window: The sliding window in tokens, `STATE_WINDOW` for recurrent state, or None for full attention.
         page_tokens: Tokens per page.
-        page_bytes: The size of one page, over all the group's layers and all ranks.
+        page_bytes: The size of one page, over all the group's layers and all tensor-parallel ranks.
     """
 
     window: int | None
@@ -151,14 +163,16 @@ class OpaqueGroup:
         return 0 if self.recurrent else -(-self.page_bytes // self.page_tokens)
 
     def stored_bytes(self, tokens: int) -> int:
-        """Return the KV cache bytes in an object of `tokens` tokens. It has only the pages that its end needs.
+        """Return the KV cache bytes in an object of `tokens` tokens.
 
-        A chunk of 256 tokens has 16 pages of 16 tokens. A window of 128 keeps the last 8, and recurrent state keeps 1:
+        With a window, the object has only the pages that are needed to continue after its last token. For example, a
+        chunk of 256 tokens has 16 pages of 16 tokens. A window of 128 keeps the last 8, and recurrent state keeps 1:
 
         >>> [OpaqueGroup(window, page_tokens=16, page_bytes=1).stored_bytes(256) for window in (None, 128, 1)]
         [16, 8, 1]
         """
-        return self.page_bytes * ((tokens - self.first_needed(tokens)) // self.page_tokens)
+        stored_pages = (tokens - self.first_needed(tokens)) // self.page_tokens
+        return self.page_bytes * stored_pages
 
     def first_needed(self, boundary: int) -> int:
         """Return the start of the first page that this group needs to continue after `boundary` tokens."""
@@ -173,6 +187,9 @@ def _has_size_below_one(*sizes: int | None) -> bool:
 
 
 Group = LayerGroup | OpaqueGroup
+
+# The kind of group in a `Layout`. Its default lets a plain `Layout` mean `Layout[Group]`. Only type checkers need the
+# default, which `typing.TypeVar` accepts only from Python 3.13 on.
 if TYPE_CHECKING:
     import typing_extensions
 
@@ -182,7 +199,7 @@ else:
 
 
 def parse_group_name(name: str, layers: tuple[int, ...]) -> Group:
-    """Rebuild a group from its name and its layer indices.
+    """Rebuild a group from its name and its layer indices. An opaque group ignores `layers`.
 
     Raises:
         IdentityError: If the name is malformed.
@@ -193,7 +210,7 @@ def parse_group_name(name: str, layers: tuple[int, ...]) -> Group:
         window_tokens = int(window) if window else None
         return OpaqueGroup(STATE_WINDOW if state else window_tokens, int(page_tokens), int(page_bytes))
 
-    match = _GROUP_NAME.fullmatch(name)
+    match = _LAYER_GROUP_NAME.fullmatch(name)
     if match is None:
         raise IdentityError(
             f"{name!r} is not a layer group: expected e.g. full-kv1-d256-float32 or w512-kv1-d256-float32"
@@ -204,7 +221,9 @@ def parse_group_name(name: str, layers: tuple[int, ...]) -> Group:
 
 def group_chunking(name: str) -> Chunking:
     """Return the lengths that objects of the group with this name may have."""
-    return parse_group_name(name, ()).chunking if _OPAQUE_NAME.fullmatch(name) else NATIVE_CHUNKING
+    if _OPAQUE_NAME.fullmatch(name):
+        return parse_group_name(name, layers=()).chunking
+    return NATIVE_CHUNKING  # Every `LayerGroup` has this one.
 
 
 @lru_cache(256)
@@ -212,7 +231,7 @@ def window_chunks(name: str) -> int:
     """Return how many chunks the window of the opaque group with this name spans, or 0 for any other group."""
     if not _OPAQUE_NAME.fullmatch(name):
         return 0
-    group = parse_group_name(name, ())
+    group = parse_group_name(name, layers=())
     if group.window is None:
         return 0
     return -(-group.window // group.chunking.chunk_tokens)  # Rounded up.
@@ -224,15 +243,17 @@ def sparse_groups(names: Collection[str]) -> dict[str, int]:
     >>> sparse_groups(["full-raw-p16-b4096", "w512-raw-p16-b4096"])
     {'w512-raw-p16-b4096': 2}
     """
-    spans = {name: window_chunks(name) for name in names if window_chunks(name)}
+    windowed = {name: window_chunks(name) for name in names if window_chunks(name) > 0}
     # Without a full-attention group, most chunks would have no object at all, and the stored chain would have gaps.
     # Such a model therefore stores its windows in every chunk, and has no sparse group.
-    has_full_attention = len(spans) < len(names)
-    return spans if has_full_attention else {}
+    has_full_attention = len(windowed) < len(names)
+    return windowed if has_full_attention else {}
 
 
 def restorable_chunks(spans: Mapping[str, int], count: int, is_stored: Callable[[int, str], bool]) -> int:
-    """Return how many of `count` consecutive chunks lead up to the last boundary at which every window is whole.
+    """Return how many of `count` consecutive chunks, from the first on, a restore can use.
+
+    A restore can end only at a boundary before which every sparse group is stored for the length of its window.
 
     Here a window spans two chunks, and is stored for chunks 1, 2 and 4 of five. A restore cannot end after chunk 3 or
     4, because it would need the window of chunk 3. It can end after chunk 2, and so covers three chunks:
@@ -241,21 +262,22 @@ def restorable_chunks(spans: Mapping[str, int], count: int, is_stored: Callable[
     3
 
     Args:
-        spans: The model's `sparse_groups`.
-        count: The number of chunks. The prefix before the first is taken to have its windows.
+        spans: The number of chunks that each sparse group's window spans, from `sparse_groups`.
+        count: The number of chunks. Where a window reaches back before the first, that part counts as stored.
         is_stored: Tells whether the chunk with an index has the object of a group.
     """
 
-    def windows_are_whole(end: int) -> bool:
+    def can_end_after(num_chunks: int) -> bool:
         for name, span in spans.items():
-            window = range(max(0, end - span), end)
+            window = range(max(0, num_chunks - span), num_chunks)
             if not all(is_stored(index, name) for index in reversed(window)):
                 return False
         return True
 
-    while not windows_are_whole(count):
-        count -= 1
-    return count
+    restorable = count
+    while not can_end_after(restorable):  # This stops at 0, where no window is needed.
+        restorable -= 1
+    return restorable
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,7 +299,7 @@ class Layout(Generic[GroupT_co]):
         layers = [layer for group in self.groups for layer in group.layers]
         if not self.groups or len(set(layers)) != len(layers):
             raise IdentityError(f"layout has layers {sorted(layers)}: expected each layer once, and at least one")
-        first_layers = [group.layers[:1] for group in self.groups]
+        first_layers = [group.layers[:1] for group in self.groups]  # Opaque groups give (), so any order passes.
         are_distinct = len({group.name for group in self.groups}) == len(self.groups)
         if first_layers != sorted(first_layers) or not are_distinct:
             raise IdentityError(
@@ -307,7 +329,7 @@ class Layout(Generic[GroupT_co]):
 
     @property
     def json(self) -> str:
-        """Canonical JSON, as hashed into the fingerprint."""
+        """The text that is hashed into the fingerprint, such as `[["full-kv1-d256-float32",[0,1]]]`."""
         return canonical_json([[group.name, list(group.layers)] for group in self.groups])
 
     @property

@@ -68,7 +68,7 @@ async def test_failed_start_reports_the_output_and_is_not_retried(tmp_path: Path
             ChildFailedError, match=r"exited with code 3; its last output:\n  child . no disk"
         ) as failed:
             await supervisor.start(spec(tmp_path, program="print('no disk'); raise SystemExit(3)"))
-        assert failed.value.tail[0] == "no disk"
+        assert failed.value.last_lines[0] == "no disk"
         assert supervisor.children == ()
 
 

@@ -17,9 +17,9 @@ from typer.testing import CliRunner
 
 from segue import nvidia
 from segue.service.settings_loader import load
-from segue_cli import up
 from segue_cli.__main__ import app
 from segue_cli.demo.command import demo_spec
+from segue_cli.embedded import ready_message
 from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.cluster import Cluster, ClusterSpec
 from segue_cli.embedded.prerequisites import compiler_problem, driver_problem
@@ -187,9 +187,9 @@ async def test_the_summary_names_each_workers_device(
 ) -> None:
     machine.add_gpus(gpus)
     cluster = await start(machine.spec(flags))
-    summary = up._summary(cluster, "link", machine.folder, api_key=None)
+    summary = ready_message._summary(cluster, "link", machine.folder, api_key=None)
     assert f"{cluster.workers['worker-1'].target} (gRPC), on {device}, with a context of 8,192 tokens\n" in summary
-    assert ("ENGINE=vllm" in up._engine_note(cluster.spec)) == suggests_vllm
+    assert ("ENGINE=vllm" in ready_message._engine_note(cluster.spec)) == suggests_vllm
 
 
 async def test_the_demo_takes_two_gpus_and_slows_their_prefill(machine: Machine) -> None:
@@ -257,9 +257,9 @@ def test_an_old_gpu_is_refused_only_if_it_would_be_used(machine: Machine, monkey
 async def test_the_summary_warns_of_unequal_contexts(machine: Machine) -> None:
     machine.add_gpus(2)
     cluster = await start(machine.spec(VLLM))
-    assert not up._context_note(cluster)
+    assert not ready_message._context_note(cluster)
     cluster.context_lengths["worker-1"] = 5_056
-    assert "--max-model-len 5056" in up._context_note(cluster)
+    assert "--max-model-len 5056" in ready_message._context_note(cluster)
 
 
 def test_only_vllm_needs_a_compiler(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ def worker_spec(state: Path, models: int = 1, workers: int = 2) -> ChildSpec:
     cluster = Cluster(ClusterSpec(state, models=names, workers=workers), supervisor, lambda *_: None)
     cluster.s3_server = Mock(service_settings={})
     cluster.model_folders = dict.fromkeys(names, state)
-    cluster._spawn_worker("worker-0", "model-0", ssd_bytes=1 << 30, own_settings={})
+    cluster._spawn_worker(cluster._planned_workers[0], ssd_bytes=1 << 30)
     return supervisor.spawn.call_args.args[0]
 
 

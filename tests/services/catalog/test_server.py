@@ -75,7 +75,7 @@ async def test_process_creates_its_bucket_serves_and_stops_cleanly(base_settings
             # This message shows that the catalog ended the stream itself, without waiting for a shutdown timeout.
             assert "catalog is shutting down" in (await expect_error(stream.read(), "UNAVAILABLE")).message
         await child.wait_ended(TIMEOUT_S)
-        assert child.exit_code == 0, child.tail
+        assert child.exit_code == 0, child.last_lines
 
 
 @pytest.mark.slow
@@ -84,7 +84,7 @@ async def test_process_logs_the_budget_that_applies(base_settings: dict[str, str
     async with Supervisor() as supervisor:
         child = await supervisor.start(service_spec("catalog", ServiceAddress.allocate(), settings, restart=False))
     # The catalog allows one chunk for each KiB of etcd's quota.
-    assert "bytes=3.0GiB chunks=65536" in str(child.tail)
+    assert "bytes=3.0GiB chunks=65536" in str(child.last_lines)
 
 
 async def test_start_outlasts_an_outage_after_its_first_probes(
