@@ -216,7 +216,7 @@ class ChaosCluster(Cluster):
         self.s3 = self._supervisor.spawn(replace(self.s3_server.spec(restart=False), name="minio"))
         self.etcd_cluster = await self._stack.enter_async_context(etcd_cluster(self.spec.state, self._supervisor))
         self.etcd_server = self.etcd_cluster.members[0].server
-        self.model_folders = {name: await self._prepare(name) for name in self._models}
+        self.model_folders = {name: await self._fetch_model(name) for name in self._model_sources}
         await self.s3.wait_started()
 
     async def _proxy(self, name: str, target: str) -> str:
