@@ -46,7 +46,6 @@ class Scenario:
     """One run of the script. `home` is the worker that serves the first turn, and `other` is the remaining one.
 
     Args:
-        cluster: The running cluster.
         api: Sends the requests.
         admin: Waits for checkpoints and heartbeats, and kills workers.
         narrate: Shows the current step.

@@ -61,7 +61,6 @@ async def ensure(program: Program, progress: Callable[[str, float], None] | None
     Cancelling the call stops the installation. Several processes may install the same program at once.
 
     Args:
-        program: The program to find.
         progress: Called with a message and the fraction done, only if the program has to be installed.
 
     Raises:

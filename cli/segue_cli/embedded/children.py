@@ -118,7 +118,6 @@ class Child:
 
     Attributes:
         pid: Id of the current process, or None while there is none.
-        restarts: Number of restarts so far.
         exit_code: Exit code of the previous process. A negative value is the signal that killed it.
         last_lines: The most recent output lines, for error messages.
     """

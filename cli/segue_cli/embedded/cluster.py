@@ -101,7 +101,6 @@ class ClusterSpec:
         state: Folder for all data that outlives the run.
         models: Hugging Face ids, S3 URLs, model folders, or `tiny`.
         workers: Number of workers per model.
-        routers: Number of routers.
         ingresses: Number of ingresses. Only the first listens on `host` and `port`.
         device: The workers' `device` setting: `auto`, `cpu` or `cuda`.
         gpus: The GPUs to divide among the workers. Without any, all workers share `device`.

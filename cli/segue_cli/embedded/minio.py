@@ -72,7 +72,10 @@ class MinioServer:
         }
 
     async def ready(self) -> bool:
-        """Create the bucket if it is missing. This succeeds only once the server accepts signed requests."""
+        """Create the bucket if it is missing, and return True.
+
+        Until the server accepts signed requests, this raises the client's error, which counts as a failed probe.
+        """
         return await asyncio.to_thread(self._ensure_bucket)
 
     def _ensure_bucket(self) -> bool:

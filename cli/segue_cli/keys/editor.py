@@ -114,7 +114,6 @@ def apply_change(path: Path, text: str, change: Callable[[Draft], T], *, create:
 
     Args:
         path: The file's name, which selects TOML or JSON.
-        text: The file's text.
         change: Edits the draft in place.
         create: Start without keys if the text is blank.
 

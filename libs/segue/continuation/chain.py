@@ -90,7 +90,6 @@ def chunks_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking
         parent: The hash of the root, or of the full chunk that ends at `start`.
         tokens: Token ids from `start` on. Any after the last full chunk are ignored.
         start: The position of `tokens[0]` in the sequence.
-        chunking: The model's chunking.
 
     Raises:
         IdentityError: If an argument is invalid. It is raised by the call, before iteration begins.
@@ -143,7 +142,6 @@ class Chain:
         start: The position of the first token.
         chunks: The full chunks, in order.
         remainder: The token ids after the last full chunk, packed as u32.
-        chunking: The model's chunking.
     """
 
     base: str

@@ -44,7 +44,6 @@ class NumericVariant:
     No field may be "auto", because two workers could resolve it differently and still share a fingerprint.
 
     Attributes:
-        device: The device type.
         dtype: The compute dtype.
         quant: The quantization scheme, or "none".
         attention: The attention implementation.

@@ -27,7 +27,6 @@ class ObjectKey:
         fingerprint: Identifies the model.
         owner: Identifies the tenant.
         hash: The chunk's prefix hash.
-        group: The layer group's name.
         content_id: The BLAKE3 hash of the object's bytes.
 
     Raises:

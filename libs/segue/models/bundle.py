@@ -119,7 +119,6 @@ def read_bundle(
     """Pack the files of a Hugging Face model folder, and the worker's settings of the same names.
 
     Args:
-        folder: The model's folder.
         chat_template: A file that replaces all of the model's own templates.
         chat_template_date: The date that templates see, in place of today.
         tool_call_parser: A `ToolCallParser`, in place of the one that the ingress would detect.

@@ -180,7 +180,8 @@ class GenerationRequest:
     Attributes:
         tenant_salt: The tenant's salt in hex. It is never logged.
         choice_index: Which of the client's `n` completions this is.
-        deadline_ms: The longest wait for the next token, which every token renews. 0 selects the router's default.
+        deadline_ms: The longest wait for the next token, which every token renews. The router replaces 0 with the
+            RPC's deadline or its own default. In an offer it is the time that is left, and a worker declines 0.
         priority: Within a tenant, lower values go first, as in the HTTP API.
         preferred_worker: A worker that has just computed this input, for another choice or the previous slice. It gets
             the first offer.
@@ -524,7 +525,10 @@ class Delta:
 
 @dataclass(frozen=True, slots=True)
 class TokenRun:
-    """The tokens that follow an attempt's `Delta` on its route. A router forwards them to the ingress as they are."""
+    """The tokens that follow an attempt's `Delta` on its route. A router forwards them to the ingress as they are.
+
+    `index` is the position of the first token in the request's output, counted over all attempts.
+    """
 
     index: int
     tokens: tuple[int, ...]
@@ -643,7 +647,8 @@ class Heartbeat:
         held_reset: A listing starts, so the router must first forget the contents of RAM and SSD.
         repeats: The number of directly preceding heartbeats that the router has missed, and whose changes this one
             includes. If heartbeats 8 and 9 were lost with a tunnel, heartbeat 10 has `repeats=2`.
-        routers: The number of routers that get this worker's heartbeats, or 0 if it is not reported.
+        routers: The number of routers that get this worker's heartbeats, or 0 if it is not reported. Each router
+            expects at least an equal share of the capacity that comes free.
         engine_timeout_ms: The time after which the worker fails a stalled attempt, or 0 if it is not reported.
     """
 

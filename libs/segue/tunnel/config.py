@@ -62,12 +62,10 @@ class TunnelConfig:
         window_bytes: Maximum unacknowledged bytes.
         ack_every: Data frames per acknowledgement. An acknowledgement costs as much as any frame and only frees the
             window, so no timer sends one earlier.
-        ping_interval_s: Interval between pings.
-        ping_jitter_s: Maximum random deviation from that interval.
+        ping_jitter_s: Maximum random deviation from `ping_interval_s`.
         close_timeout_s: Time allowed for a graceful close.
         tombstones: Number of recently closed routes to remember, so that their late payloads are dropped silently.
         route: Limits of each route's buffers.
-        health: Health thresholds.
     """
 
     max_frame_bytes: int = 4 * _MIB - 65536

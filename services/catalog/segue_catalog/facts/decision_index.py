@@ -78,6 +78,7 @@ class DecisionIndex:
 
     async def oldest(self, end: bytes) -> Sequence[KeyValue]:
         """Return the oldest entries whose keys precede `end`, but no more than one call of `remove` accepts."""
+        # The transaction of `remove` needs one more operation, to rewrite the total.
         return (await self._etcd.read([GetRange(self._keys.decisions, end, MAX_OPERATIONS - 1)])).reads[0]
 
     async def add(self, key: bytes, summary: BatchSummary) -> None:

@@ -316,7 +316,6 @@ class Remover:
 
         Args:
             written: The records, each with the objects that were marked in it.
-            reason: The reason to report.
             whole_chunks: Whether a record without published objects is reported as a removed chunk. This is False for
                 orphans, which never were a chunk.
         """

@@ -91,8 +91,9 @@ def build_grammar(plan: OutputPlan) -> str:
 def _reasoning_and_end(lark: LarkBuilder, plan: OutputPlan, end: str) -> str:
     """Return the expression for free reasoning, its end marker, and the line breaks after that."""
     is_harmony = plan.call_format.channels
-    # The model may plan calls while it reasons, so their control tokens are allowed, without any constraint. The
-    # reasoning is all text up to the last such token, and then the text from there to the end marker.
+    # The model may plan calls while it reasons, so their control tokens are allowed, without any constraint. A
+    # terminal cannot match such a token, so the reasoning has two parts: all text up to the last such token, and the
+    # terminal from there to the end marker.
     text_and_tokens = "" if is_harmony else lark.text_with_tokens(end)
     last_text = lark.followed_by(lark.text_without(end), end)
     # Free text can begin with line breaks anyway. An answer that is constrained from its first character cannot.
@@ -107,19 +108,33 @@ def _calls_or_content(lark: LarkBuilder, plan: OutputPlan) -> str:
     answers = []
     if plan.tools:
         # Some models end every block with a newline. If only a call could follow it, they would have to invent one.
-        newline = _OPTIONAL_NEWLINE if call_format.end_marker else ""
+        newline = _OPTIONAL_NEWLINE if call_format.end_marker else ""  # `end_marker` is `</tool_call>` in Hermes.
         calls = _calls(lark, plan, call_format.opening, several=plan.parallel)
         answers.append(f"{calls} {newline}")
     if plan.constraint is not None and not plan.forced:
         content = lark.subgrammar(_content_grammar(plan.constraint))
+        # `content_opening` is empty except in Harmony, where it is the header `<|channel|>final<|message|>`.
         answers.append(f"{lark.spell(call_format.content_opening)} {content}")
     return " | ".join(answers)
 
 
 def _text_and_calls(lark: LarkBuilder, plan: OutputPlan) -> str:
-    """Return the expression for free text, in which the start marker leads into calls.
+    r"""Return the expression for free text, in which the start marker leads into calls.
 
     Text must be able to follow calls, or else the model could not close a code fence around an example.
+
+    For Hermes, `start_marker` is `<tool_call>`. With the tool and tokens of the module's example, and with helper rules
+    written out, the variables are:
+
+        text                   TEXT
+        text_and_tokens        (TEXT? <[901]>)*
+        text_and_marker        TEXT <[900]>
+        calls_after_marker     "\n" r1 "\n" <[901]>
+        mention_after_marker   "`" TEXT
+        text_and_calls         ((TEXT? <[901]>)* TEXT <[900]> (calls_after_marker | "`" TEXT))* (TEXT? <[901]>)* TEXT
+
+    A terminal cannot match a special token. Free text is therefore split at its last one: `text_and_tokens` matches up
+    to there, and `text` matches the rest.
     """
     call_format = plan.call_format
     start = call_format.start_marker
@@ -167,7 +182,9 @@ def _harmony_messages(lark: LarkBuilder, plan: OutputPlan) -> str:
     message_end = call_format.reasoning.end  # It ends commentary as well.
     text = lark.text_without(message_end)
     call = _calls(lark, plan, call_format.opening, several=False)
-    if not call_format.content_opening:  # The plan lacks the final message's header if the prompt has written it.
+    # The plan lacks the final message's header if the prompt ends inside that message. Only the message's text can
+    # follow then, so `call` stays unused.
+    if not call_format.content_opening:
         return text
 
     header = f"{lark.spell(call_format.reasoning.start)} | {lark.spell(_HARMONY_COMMENTARY_HEADER)}"
@@ -186,7 +203,7 @@ def _calls(lark: LarkBuilder, plan: OutputPlan, opening: str, *, several: bool) 
     before_name, after_name = call_format.head.split("%s")
     alternatives = []  # One for each tool.
     for name, parameters in plan.tools.items():
-        through_name = before_name + call_format.name_prefix + name
+        through_name = before_name + call_format.name_prefix + name  # The prefix is `functions.` or empty.
         if call_format.numbered:  # Kimi K2 numbers its calls, as in `functions.weather:0`.
             head = f"{lark.spell(through_name + ':')} {_CALL_NUMBER} {lark.spell(after_name)}"
         else:

@@ -20,7 +20,6 @@ class HttpRoute(Generic[Context_contra]):
     """One operation of an API.
 
     Attributes:
-        method: The HTTP method.
         path: A Starlette path, such as `/v1/models/{name:path}`.
         handler: Serves a request, and returns None if it streamed the response. The first sentence of its docstring
             is the operation's summary in the OpenAPI document.

@@ -1,4 +1,7 @@
-"""Pack reasoning into an opaque field that clients send back: a thinking block's `signature`, or `encrypted_content`.
+"""Pack reasoning into an opaque field that clients send back.
+
+The field is a thinking block's `signature` in Anthropic's Messages API, and a reasoning item's `encrypted_content` in
+OpenAI's Responses API.
 
 Without the reasoning, the client's next prompt would differ from the cached tokens. The value is encoded but neither
 encrypted nor signed, because a client may write any reasoning into its own prompt anyway.

@@ -50,7 +50,6 @@ async def plan_budget(tokenizer: ModelTokenizer, plan: OutputPlan, tokens: int, 
     With an output limit of 800 and `</think>` as one token, the reasoning must end at position 800 - 100 - 1 = 699.
 
     Args:
-        tokenizer: The model's tokenizer.
         plan: The answer's format. Its `reasoning` has the markers around reasoning and must be set, and its
             `marker_ids` has the ids of the markers that are single tokens.
         tokens: The client's limit on reasoning.

@@ -34,7 +34,6 @@ def _model_object(model: ListedModel, text_only_reason: str | None) -> dict[str,
     """Describe a model.
 
     Args:
-        model: The model.
         text_only_reason: One of three values:
 
             - A text: the model takes no images, for this reason.

@@ -120,7 +120,6 @@ class CallReader:
         is_reasoning: Whether the text is reasoning, which no grammar constrains.
 
     Attributes:
-        start: The start marker.
         head_start: The beginning of a head, such as `<function=`, if that is distinct enough to begin a call whose
             start marker is missing. Otherwise it is empty.
         head_is_token: Whether `head_start` contains a control token, so that ordinary text cannot forge it.

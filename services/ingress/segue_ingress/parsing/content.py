@@ -37,7 +37,8 @@ from segue_ingress.parsing.nesting import DoubtfulCallError
 from segue_ingress.parsing.quotation import Quotation
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, discard
 
-_TAG = re.compile(r"(?s:.)[^<>\n]{0,258}>?")  # From "<" to the end of its tag, up to a maximum length.
+# From "<" to the end of its tag. The 258 are a "/", a sentinel, and the 256 characters that `Sentinels.markup` allows.
+_TAG = re.compile(r"(?s:.)[^<>\n]{0,258}>?")
 
 
 class _DryRunListener:

@@ -223,8 +223,7 @@ def encode_record(record: Record, tokens: int) -> bytes | None:
     """Serialize a record without its job.
 
     Args:
-        record: The record.
-        tokens: The tokens of its prompt and output, which determine how large it may be.
+        tokens: The tokens of the record's prompt and output, which determine how large it may be.
 
     Returns:
         The stored form, or None if that is too large for `tokens`, for the catalog or to be read back.

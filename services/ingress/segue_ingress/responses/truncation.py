@@ -72,7 +72,6 @@ async def fit_context(
     Args:
         api: The ingress's components.
         exchange: The HTTP request, which is charged for the memory.
-        body: Its body.
         history: The whole conversation.
         tokenize: Tokenizes a request, and raises `context_length_exceeded` if it is too long.
         prompt_of: Returns the prompt in a result of `tokenize`.

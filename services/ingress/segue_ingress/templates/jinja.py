@@ -53,7 +53,6 @@ class JinjaTemplate:
     """A compiled chat template.
 
     Args:
-        source: The Jinja source.
         special_tokens: Template variables such as `bos_token`, and their text.
         today: The date that `strftime_now` formats, or None for the current time.
 

@@ -118,7 +118,6 @@ class Probe:
     `_call_styles` makes a copy of the probe for each combination of the other two fields.
 
     Attributes:
-        template: The template under test.
         with_tools: Whether the template receives a tool.
         call_id: The id of calls.
         arguments: The arguments of calls, as an object or as JSON text. With None, the probe passes no calls: a `CALL`

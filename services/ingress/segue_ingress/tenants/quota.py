@@ -215,7 +215,6 @@ class Allowance:
     of tokens, it calls `allowed_tokens` and then `charge`.
 
     Args:
-        quota: The tenant's quota.
         background: Whether the request is a background response, which is the last to get a grant.
 
     Attributes:
@@ -237,7 +236,6 @@ class Allowance:
         """Wait for the first grant of a choice's slice. After the block, give back the rest of its last grant.
 
         Args:
-            choice: The index of the choice.
             tokens: The most that the slice can generate.
             timeout_s: The longest wait for the grant. It starts when the request's earlier choices have had theirs.
             whole: Whether to grant all `tokens` at once, for a non-preemptible answer, which cannot stop to wait.

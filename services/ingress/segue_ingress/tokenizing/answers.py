@@ -57,7 +57,6 @@ def match_reply(
     """Return the part of `text` that the generated ids can replace, or None if they cannot be reused.
 
     Args:
-        tokenizer: The model's tokenizer.
         text: The part of a prompt that follows the earlier prompt.
         reply: The message with which that part should begin.
         next_role: The role of the message after it, if there is one.

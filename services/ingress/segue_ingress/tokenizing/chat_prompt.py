@@ -145,7 +145,6 @@ async def build_chat_prompt(
 
     Args:
         tokenizer: The model's tokenizer, whose `run` calls a function in a child process.
-        cache: The token cache.
         scope: The tenant's partition of the cache.
         conversation: The messages and tools.
         meter: Limits the prompt's tokens. Its `memory` is the share of the ingress's memory that the request holds.

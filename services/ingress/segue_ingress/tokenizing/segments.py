@@ -167,7 +167,6 @@ async def encode_segments(
     """Return the ids of a text. Only the text that is neither in the cache nor in `answers` is tokenized.
 
     Args:
-        tokenizer: The model's tokenizer.
         cache: The cache, which receives the new ids.
         scope: The tenant's partition of the cache.
         segments: The text.

@@ -26,7 +26,6 @@ class StopProbe:
     """Probes one template.
 
     Attributes:
-        template: The chat template.
         special_tokens: Finds the special tokens in a rendered text.
         is_stop: Tells whether such a token ends a chat turn.
     """

@@ -38,7 +38,8 @@ T = TypeVar("T")
 # Some models list only EOS in their configuration, although their chat format ends a turn with one of these.
 _TURN_END_TOKENS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>", "<|eom_id|>")
 _MAX_BOS_IDS = 16
-_TAG_BRACKETS = ("<>", "[]", "｜｜")  # The first and the last character of a tag.
+# The first and the last character of a tag. The full-width bars (U+FF5C) are those of DeepSeek's `｜DSML｜`.
+_TAG_BRACKETS = ("<>", "[]", "｜｜")
 
 _SMALL_CHARACTERS = 8_192  # Encoding this many characters takes about 2 ms, and still counts as a small step.
 _SPAN_COST_CHARACTERS = 64  # The fixed cost of a span equals that of encoding this many characters.
@@ -55,7 +56,7 @@ class ModelTokenizer:
         vocab_size: The number of tokens.
         sampling_defaults: The sampling parameters that `generation_config.json` sets.
         token_bytes: The bytes of each token id, for detokenizing.
-        tag_ids: The ids of the tokens in angle or square brackets, such as `<tool_call>`.
+        tag_ids: The ids of the tokens in angle brackets, square brackets or full-width bars, such as `<tool_call>`.
         template_source: The Jinja source that is used when there are tools, or None without a chat template.
         call_format: The key of `CALL_FORMATS` by which answers are parsed.
         format_reason: How `call_format` was chosen, for example "detected" in the template.
@@ -106,12 +107,12 @@ class ModelTokenizer:
         """Return the token ids of `text` without adding special tokens.
 
         Args:
-            text: The text.
             meter: Receives the number of tokens after each step, and so stops a prompt that exceeds the context early.
 
         Raises:
             ApiError: If `meter` rejects more tokens, or the text cannot be cut into pieces (400).
         """
+        # A span is tokenized as if the text began at `origin`, which stays fixed while `start` advances.
         (pieces,) = await self.encode_spans(text, [Span(origin=0, start=0, end=len(text))], meter)
         return TokenIds.from_bytes(b"".join(piece.ids.data for piece in pieces))
 
@@ -126,6 +127,7 @@ class ModelTokenizer:
         unfinished = deque((index, span) for index, span in enumerate(spans) if span.start < span.end)
         small = sum(span.end - span.start + _SPAN_COST_CHARACTERS for span in spans) <= _SMALL_CHARACTERS
         while unfinished:
+            # An `Excerpt` is the part of a span's text that one step needs, and the offset at which to start in it.
             excerpts = next_excerpts(text, (span for _, span in unfinished))
             max_tokens = None if meter is None else meter.max_context - meter.tokens
             new_pieces = await self.run(LocalTokenizer.encode_pieces, excerpts, max_tokens, small=small)
@@ -226,7 +228,7 @@ class LocalTokenizer(ModelTokenizer):
         return step(self, *arguments)
 
     def encode_pieces(self, excerpts: Sequence[Excerpt], max_tokens: int | None) -> list[Piece]:
-        """Run one step of `encode_spans`. `max_tokens` still fit into the context, or None if there is no limit."""
+        """Run one step of `encode_spans`. It stops early once it has more than `max_tokens`, unless that is None."""
         return encode_batch(self.control_tokens.encode, excerpts, max_tokens)
 
     def _is_chat_stop(self, token: str) -> bool:

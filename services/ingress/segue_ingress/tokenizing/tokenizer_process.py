@@ -125,6 +125,7 @@ def _limit_memory(further_bytes: int) -> None:
 def _main(load_cpu_s: float) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     portability.maximize_oom_score()  # The kernel must end this process before the ingress.
+    # Steps reuse freed buffers to avoid page faults. `_load` still releases its own once, because no step needs them.
     keep_freed_memory()
     control = socket.socket(fileno=0)
     tokenizer = _load(control, load_cpu_s)

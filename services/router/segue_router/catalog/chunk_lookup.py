@@ -122,7 +122,6 @@ class ChunkLookup:
 
         Args:
             prompt: The prompt, hashed for one model variant.
-            request: The request being planned.
             budget_s: Maximum wait. A later response still fills the cache for the next request.
             force_refresh: Fetch the whole chain even if it is cached.
         """

@@ -49,7 +49,6 @@ class StarvationClocks:
     """The clocks of all subqueues. A method that starts or stops a clock returns the effects for its timer.
 
     Args:
-        queue: The machine's queue.
         requests: The machine's requests by id.
         starved_ms: How long a request must be the oldest before it counts as starved.
     """

@@ -32,7 +32,6 @@ class WakeRounds:
     """Chooses which of the requests that wait for capacity are planned again.
 
     Args:
-        queue: The machine's queue.
         max_wakeups_per_slot: How many requests may try one slot, one after another.
         wake: Plans a request that this class has checked out of `queue`. It may call back into this class.
     """

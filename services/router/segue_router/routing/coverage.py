@@ -82,7 +82,6 @@ class Coverage:
 
         Args:
             plan: The result of routing.
-            request: The planned request.
             pinned: The variant that generated the stream's latest token, or empty.
             fingerprints: The variants of the request's model name.
             avoid: Workers that recently failed the request. They rank last.

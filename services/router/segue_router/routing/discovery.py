@@ -55,7 +55,6 @@ class Elect:
     """Ask the worker to send its heartbeats on this tunnel, with an `ElectTunnel` message.
 
     Attributes:
-        tunnel: The tunnel's id.
         term: Grows with each election, so that the worker can ignore one that arrives late.
         sequence: The last heartbeat that arrived, from which the worker continues. 0 asks for a full report.
     """

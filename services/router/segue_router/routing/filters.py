@@ -34,8 +34,7 @@ class FilterContext:
     """The facts about one request that the filters need. `filter_context` builds it once per model variant.
 
     Attributes:
-        request: The request.
-        match: The cached copies of its prompt.
+        match: The cached copies of the request's prompt.
         prompt_tokens: The length of its input.
         admission_tokens: The KV cache that a worker sets aside when it admits the request, for the input and the first
             output tokens.

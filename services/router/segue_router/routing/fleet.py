@@ -99,9 +99,7 @@ class WorkerView:
     The last four attributes are derived from the others. Call `refresh` after a change to the load or the assignments.
 
     Attributes:
-        worker: The worker's id.
-        heartbeat: Its latest heartbeat.
-        first_seen_ms: When its process's first heartbeat arrived, even if the router has lost it since.
+        first_seen_ms: When the worker process's first heartbeat arrived, even if the router has lost it since.
         costs: Its calibrated costs.
         load: Queue and page counts from its latest heartbeat or offer reply. `load.active` counts all its assignments.
         load_received_ms: When `load` arrived.

@@ -113,8 +113,7 @@ class Copies:
     """Where one layer group of one chunk is stored.
 
     Attributes:
-        group: The layer group.
-        size: The size of its object, in bytes.
+        size: The size of the group's object, in bytes.
         ram: The workers that have the object in RAM.
         ssd: The workers that have it on SSD.
         in_object_store: Whether S3 has it.
@@ -150,16 +149,15 @@ class PrefixMatch:
     """All cached copies of one request's prompt, for one model variant. `match_prefix` builds it.
 
     Attributes:
-        request: The request.
-        prompt: Its prompt, hashed for the model variant.
-        fingerprint: The variant's fingerprint.
+        prompt: The request's prompt, hashed for the model variant.
         prompt_tokens: The length of the input.
         reserved_output_tokens: The output tokens that a worker reserves together with the input.
         gpu: Each worker's longest prefix in device pages.
         inflight: Each worker's longest prefixes in running prefills, longest first. Empty with sparse groups.
         stored: The prompt's consecutive chunks, from position `prompt.stored_from` to the last one that is in RAM, on
             SSD or in S3 and at which a restore can end. An earlier chunk may have no copy. The last may be a tail.
-        local_tokens: The end of each worker's last chunk or page on its own device, in its RAM or on its SSD.
+        local_tokens: The position at which each worker's last chunk or page ends, on its own device, in its RAM or on
+            its SSD. It is not a count of cached tokens, because the worker may lack earlier chunks.
         shared_tokens: With sparse groups, the longest prefix that any worker has computed or is computing, whether or
             not it can be reused. Otherwise 0.
         bytes_per_token: The KV cache of one token, in the layer groups that are not sparse.
@@ -181,12 +179,15 @@ class PrefixMatch:
 
     @property
     def stored_tokens(self) -> int:
-        """The end of the last stored chunk."""
+        """The position in the prompt at which the last stored chunk ends. Earlier chunks may have no copy."""
         return _end_of(self.stored)
 
     @property
     def only_holder(self) -> str:
-        """The worker that has the last stored chunk in RAM or on SSD, or "" unless exactly one worker has it."""
+        """The worker that has the last stored chunk in RAM or on SSD, or "" unless exactly one worker has it.
+
+        Restores from a peer must then all read from that worker, so `score` lets them share its bandwidth.
+        """
         groups = self.stored[-1].copies if self.stored else []
         holders = {worker for copies in groups for worker in (*copies.ram, *copies.ssd)}
         return holders.pop() if len(holders) == 1 else ""
@@ -290,7 +291,9 @@ def page_prefixes(
     To save hashes, a length is skipped unless some prefix on some device has that length (`index.ends`).
     """
     start = parent.tokens
-    page_tokens = chunking.tail_tokens  # If the model has no tails, this is a whole chunk and nothing is yielded.
+    # A prefix that ends inside a chunk is hashed as a tail, so workers report it only at multiples of `tail_tokens`.
+    # If the model has no tails, that is a whole chunk and nothing is yielded.
+    page_tokens = chunking.tail_tokens
     limit = min(request.max_cached_tokens, start + chunking.chunk_tokens - 1)
     for end in reversed(range(start + page_tokens, limit + 1, page_tokens)):
         if end in index.ends:

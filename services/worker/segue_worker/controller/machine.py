@@ -4,10 +4,11 @@
 that it returns (see `effects`) in order. The simulator does the same. Most tokens change nothing but a count, so the
 interpreter first passes them to `try_count_tokens`, which needs no event or effect.
 
-The machine owns the phases, and keeps four other concerns in classes of their own:
+The machine owns the phases, and keeps five other concerns in classes of their own:
 
     shares.TenantShares                  chooses the assignment that gets a lane, and the ones to preempt
     growth.ReservationGrowth             decides when an answer needs more pages
+    growth.PendingReleases               counts the KV cache that preemptions are about to free
     starvation.StarvationReservations    keeps capacity free for starved requests
     attempts.SeenAttempts                detects duplicate offers
 
@@ -300,8 +301,8 @@ class WorkerMachine:
         self.draining = False
         self._drain_expired = False
 
-        self._assignments: dict[AssignmentId, AssignmentState] = {}
-        self._shares = TenantShares(self.config)
+        self._assignments: dict[AssignmentId, AssignmentState] = {}  # In every phase but GONE. Each has a place.
+        self._shares = TenantShares(self.config)  # Counts an assignment from its acceptance until it is closed.
         self._starvation = StarvationReservations()
         self._claims: list[AssignmentState] = []  # The CLAIMING assignments, oldest first.
         self._attempts = SeenAttempts(self.config.attempts_remembered)
@@ -363,7 +364,7 @@ class WorkerMachine:
                 self._transition(state, Trigger.FETCH_STARTED, Phase.RESTORING)
             case RestoreDone() | RestoreFailed():
                 self._on_restore_ended(state, event)
-            case LaneGranted():
+            case LaneGranted():  # The engine has begun the prefill. The machine's `LaneGrant` had only submitted it.
                 state.scheduled_at_ms = self._now
                 self._transition(state, Trigger.LANE_GRANTED, Phase.PREFILLING)
             case PrefillDone():
@@ -422,7 +423,7 @@ class WorkerMachine:
     # --- Queries ---
 
     def __len__(self) -> int:
-        """Return the number of assignments that hold or are reserving pages."""
+        """Return the number of assignments that hold pages, are reserving them or are CLAIMING them."""
         return len(self._assignments)
 
     def phase(self, assignment: AssignmentId) -> Phase:
@@ -551,11 +552,13 @@ class WorkerMachine:
         request = event.offer.request
 
         # The router offers a preempted request again at once, and it must not take back the pages that it is giving up.
+        # So all offers of a victim's tenant are declined while the claim waits.
         victims = (victim for claim in self._claims for victim in claim.victims)
         if any(victim.request.tenant == request.tenant for victim in victims):
             return _Refusal(DeclineReason.INSUFFICIENT_PAGES, "capacity is being freed for another request")
 
-        # The offer must not take KV cache that a starved request is waiting for.
+        # The offer must not take KV cache that a starved request is waiting for. Its `sequence_tokens` are its whole
+        # input, even if that is cached, and its reserved output.
         starved_requests = self._starvation_reservations(event.pages, self._now)
         if any(starved.holds_back(request, state.sequence_tokens) for starved in starved_requests):
             return _Refusal(DeclineReason.INSUFFICIENT_PAGES, "capacity is reserved for a starved request")
@@ -593,6 +596,8 @@ class WorkerMachine:
 
     def _reserve_within_headroom(self, state: AssignmentState, event: OfferReceived) -> None:
         """Ask the engine for pages, unless the offer would take the headroom, of which the engine knows nothing."""
+        # `needed_tokens` is the input and the reserved output, less the full chunks of input that the tenant's accepted
+        # assignments already have.
         if self._shares.headroom_tokens and self._shares.needed_tokens(state) > self._available_tokens(event.pages):
             reason = DeclineReason.INSUFFICIENT_PAGES
             detail = "the running answers need the KV cache that is left"
@@ -734,7 +739,7 @@ class WorkerMachine:
         self._lanes_may_change = False
 
     def _carry_out_grant(self, grant: LaneGrant) -> None:
-        """Preempt the grant's victims, and submit its assignment to the engine."""
+        """Preempt the grant's victims, and submit its assignment. The engine may report `LaneGranted` later."""
         for victim in grant.victims:
             self._preempt(victim)
         state = grant.state
@@ -837,8 +842,10 @@ class WorkerMachine:
 
         if self._growth.is_running_out(state):
             # Free enough for every answer that waits to grow. A victim stops waiting, so the loop also ends if this
-            # answer becomes a victim itself.
+            # answer becomes a victim itself. `needed_tokens` is `growth_tokens` for each waiting answer.
             while self._growth.is_waiting(state):
+                # Shortly after the victims are released, the engine's page counts show their KV cache. The pending
+                # releases must then expire, or they would count twice.
                 self._pending_releases.expire(self._assignments.keys(), self._now)
                 if self._pending_releases.tokens() >= self._growth.needed_tokens():
                     break
@@ -857,6 +864,8 @@ class WorkerMachine:
             return
         while len(self._starvation) > 0 and state.phase is Phase.DECODING:
             available_tokens: float = 0  # Without a free place, a starved request cannot use any KV cache.
+            # Unlike `len(self._assignments)`, this omits the closed assignments, whose places are about to come free,
+            # and those in RESERVING.
             if len(self._shares) + len(self._claims) < self.config.max_requests:
                 self._pending_releases.expire(self._assignments.keys(), self._now)
                 available_tokens = self._available_tokens(pages) + self._pending_releases.tokens()
@@ -868,6 +877,7 @@ class WorkerMachine:
 
     def _preempt_for_kv_cache(self, victim: AssignmentState) -> None:
         """Preempt an assignment, and count its KV cache as being freed, so that no more are preempted than needed."""
+        # `_transition` calls `stop_counting` again, to no effect. Only the first call returns the freed tokens.
         freed_tokens = self._shares.stop_counting(victim)
         self._pending_releases.add(victim.offer.assignment, freed_tokens, self._now)
         self._preempt(victim)

@@ -107,11 +107,9 @@ class StarvationReservations:
         """Create or renew the reservation of a declined offer, unless a more urgent request of its tenant has one.
 
         Args:
-            offer: The declined offer.
             tokens: The tokens of KV cache that the offer needs.
             capacity_tokens: The size of the worker's whole KV cache.
             tenant_has_assignments: Whether the offer's tenant has accepted assignments on the worker.
-            now_ms: The current time.
         """
         self._advance(now_ms)
         request = offer.request
@@ -151,7 +149,6 @@ class StarvationReservations:
         Args:
             available_tokens: The KV cache that a new assignment could get now. Whatever a starved request does not
                 need of it is that reservation's `spare_tokens`, which other requests may take.
-            now_ms: The current time.
         """
         self._advance(now_ms)
         eligible = filter(self._may_hold_back_other_tenants, self._by_tenant.values())

@@ -355,7 +355,6 @@ class ChunkLoad:
     """The parts of one stored chunk that the engine needs.
 
     Attributes:
-        entry: The chunk's catalog entry.
         tokens: The request's token ids in this chunk, for verifying the stored objects.
         ranges: The ranges to load. A sliding-window group is absent if the chunk lies before its window.
     """

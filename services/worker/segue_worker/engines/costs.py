@@ -46,7 +46,6 @@ class Estimate:
     A decode step has weight 1. A prefill step has less if it is small, such as 0.25 for 64 tokens.
 
     Attributes:
-        ms: The current estimate.
         count: Number of samples so far.
         total_weight: The sum of the samples' weights. An old sample's weight decays with each new sample.
     """

@@ -44,7 +44,6 @@ def weights_identity(folder: Path, hashed: Mapping[str, list[TensorIdentity]] | 
     """Return the hex hash of a folder's safetensors weights. It does not depend on how they are sharded.
 
     Args:
-        folder: The model's folder.
         hashed: The `tensor_identities` of files that have been read already, by file name.
 
     Raises:

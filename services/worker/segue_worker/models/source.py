@@ -84,7 +84,6 @@ def open_model(
     Args:
         model: A Hugging Face id (`owner/name[@revision]`), `s3://bucket/prefix`, a folder, or the test model "tiny".
         cache_dir: Where the test model, downloads from a bucket and links to those from the hub are kept.
-        progress: Receives progress reports.
         check_model_type: Receives the config's `model_type`. An engine raises a `ModelError` from it to avoid
             downloading weights that it cannot run.
         tokenizer: The operator's tokenizer.json. It is checked first, and the model then needs none of its own.

@@ -66,8 +66,7 @@ class PageAllocator:
     arrays, so that those of a whole page table change in one operation.
 
     Attributes:
-        states: Each page's state.
-        refs: The number of page tables that map the page.
+        refs: The number of page tables that map each page.
         protected_refs: How many of those belong to sequences that are in use and so cannot be evicted.
         pins: The number of checkpoint and copy-on-write operations that are reading the page.
         invalidations: How often the page has been evicted or its load abandoned. A restore compares this count before

@@ -18,20 +18,26 @@ evicted. Sequences with a common prefix share its full pages. With 16 tokens per
     pages 6, ...   free
 
 A request extends an idle sequence in place if its cached prefix is that whole sequence. Otherwise it gets a new one.
+If the prefix ends inside a page, the new sequence gets a copy of that page to write into (copy-on-write).
 These attributes of a sequence decide what the pool does:
 
+    namespace            its model and tenant; only sequences of one namespace share pages
     end                  the number of computed tokens
     known_end            `end`, less the tokens whose ids the step loop has not reported yet
     first_mapped         for each layer group, the table index below which pages have left the sliding window
     in_use               a request extends the sequence or has yet to copy a page of it, so it cannot be evicted
+    protected            its pages are not counted as evictable; updating its protection sets this to `in_use`
     purged               its tenant was purged, so it is hidden from other requests and from checkpoints
     announced_end        the end of the full chunks that have been announced (see below) or restored
     announced_tail_end   the same for tails
     durable_end          the end of the prefix that is known to be stored, which makes eviction cheaper
 
 `PageAccounting` holds the sequences, reservations and pages. A reservation's spare pages are those that are in no page
-table yet. A method that changes a sequence also brings the prefix cache up to date, except for `computed`. Its pages
-are indexed by the next `append_tokens` or lookup, so that the step loop does not have to hash them.
+table yet. A method that changes a sequence also brings the prefix cache up to date:
+
+    after new tokens                 index_new_tokens
+    after a sliding window's move    _prefix_cache.update
+    after other page table changes   update_index_and_protection, which also covers a change of `in_use`
 
 One assignment makes these calls:
 
@@ -299,7 +305,10 @@ class PagePool:
             return changed
 
     def computed(self, assignment: AssignmentId, end: int) -> None:
-        """Mark the positions below `end` as computed. A call after `release` is ignored."""
+        """Mark the positions below `end` as computed. A call after `release` is ignored.
+
+        The next `append_tokens` or lookup indexes the new pages, so that the step loop does not have to hash them.
+        """
         with self._lock:
             reservation = self._accounting.reservations.get(assignment)
             if reservation is None:

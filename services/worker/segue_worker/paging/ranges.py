@@ -15,7 +15,6 @@ class CheckpointRange:
     Attributes:
         sequence_id: The cached sequence that the range belongs to. Ids are never reused.
         assignment: The request attempt that computed the range.
-        fingerprint: The model's fingerprint.
         owner: The tenant's component in object keys.
         parent: Hash of the preceding chunk, or the root hash of the model and tenant.
         hash: This chunk's hash, which covers `parent` and `tokens`.

@@ -25,7 +25,6 @@ class Namespace:
     """A model and a tenant. Requests share KV cache only within one namespace.
 
     Attributes:
-        fingerprint: The model's fingerprint.
         root: The hash from which all chunk hashes of this model and tenant are chained.
         owner: The tenant's component in object keys.
     """

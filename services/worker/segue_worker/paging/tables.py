@@ -44,7 +44,6 @@ class ChunkPages:
     """The pages into which one stored chunk is restored.
 
     Attributes:
-        entry: The chunk's catalog entry.
         tokens: The request's token ids in this chunk, for verifying the stored objects.
         groups: The destination pages. A layer group that needs nothing from this chunk is absent.
     """

@@ -53,7 +53,6 @@ class TokenProducer:
 
     Args:
         api: The ingress's components.
-        tenant: The response's tenant.
         transcript: Has been fed the stored tokens, and receives the new ones.
         stored: The stored output, which names the model variant that must continue it.
         recover: Replaces the images that a worker has found lost.

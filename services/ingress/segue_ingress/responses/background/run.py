@@ -78,7 +78,6 @@ class Run:
 
     Args:
         api: The ingress's components.
-        tenant: The response's tenant.
         running: The catalog's entry for the response, which names this ingress's lease as its holder.
         router_losses: By response id, the routers that were lost since its last token.
     """

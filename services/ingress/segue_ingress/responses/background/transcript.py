@@ -126,7 +126,6 @@ class Transcript:
 
     Args:
         response: The stored response object, in any status.
-        job: Its job.
         token_bytes: The vocabulary of the job's bundle.
 
     Attributes:

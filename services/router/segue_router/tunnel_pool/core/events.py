@@ -220,7 +220,6 @@ class Effects:
 
     Attributes:
         refused: Writers that were no longer wanted when they connected. Their tunnels must be closed.
-        closes: Writers to close.
         cancels: Dials to cancel. Each is answered with `DialAbandoned`.
         dials: Dials to start. Each is answered with `Connected`, `DialFailed` or `DialAbandoned`.
         probes: Endpoints to probe. Each is answered with `ProbeEnded`.

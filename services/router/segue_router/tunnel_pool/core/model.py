@@ -36,7 +36,6 @@ class Endpoint:
     """An address at which a worker accepts tunnels.
 
     Attributes:
-        worker: The worker's id.
         address: HOST:PORT.
         cells: One cell for each model that the worker serves.
         epoch: Increases with each restart of the worker process; 0 if unknown.

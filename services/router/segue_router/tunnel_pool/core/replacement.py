@@ -116,7 +116,6 @@ class Rotation:
         writer is never chosen.
 
         Args:
-            policy: The current policy.
             key: The endpoint.
             writers: The endpoint's Active writers in phase Open.
             sole: Whether it is the only endpoint of a cell. Only such endpoints have shadow writers.

@@ -50,7 +50,6 @@ class LaneView:
     """An occupied lane, as the scheduler sees it.
 
     Attributes:
-        lane: The lane's index.
         pending: Tokens that its job must compute before it can sample. 1 means that it is decoding.
         admission_order: Lower for jobs that got their lanes earlier.
     """
@@ -130,7 +129,6 @@ def steps_until_free_lane(running: Sequence[int], waiting: Sequence[int], lanes:
     Args:
         running: Predicted further tokens of each running job.
         waiting: Predicted output tokens of each queued job, oldest first.
-        lanes: Number of lanes.
 
     Here the queued job takes the first lane after 10 steps, and frees it 5 steps later:
 

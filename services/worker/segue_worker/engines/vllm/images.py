@@ -75,7 +75,6 @@ class ImageFetcher:
         """Pass each image to `deliver`, and count their bytes against the budget until the `async with` block ends.
 
         Args:
-            salt: The tenant's salt.
             digests: The images' hashes.
             deliver: Receives an image's digest and its file.
 

@@ -105,7 +105,6 @@ class RestoreBudget:
     Args:
         plan: The chunks to restore.
         predicted_ms: The predicted duration of the plan's fetches, or 0 if a source has never been measured.
-        prefill: The engine's prefill costs.
         settings: Gives the minimum slack.
     """
 

@@ -22,7 +22,6 @@ class RestoreDeadline:
     """The time limits of one running plan, which move with its progress and the tiers' speeds.
 
     Args:
-        plan: The running plan.
         budget: The plan's limits.
         resumable: The chunk ends from which prefill could resume.
         queue: The queue in which the plan waits for other restores.

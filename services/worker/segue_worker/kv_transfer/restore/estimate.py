@@ -28,7 +28,6 @@ class FetchEstimate:
     """Predicts the time of the fetches that one restore has yet to start.
 
     Args:
-        tiers: The worker's tiers.
         chunks: The objects of each chunk, in prompt order.
 
     Attributes:

@@ -40,7 +40,6 @@ class ReadAhead:
     """The fetches of one `RestorePlan`. Leaving the context releases all chunks that have not been taken.
 
     Args:
-        fetcher: The worker's shared fetcher.
         requests: The objects of each chunk, in prompt order.
         farthest: The last of SSD, peers and S3 that the plan reads from. It selects the queue and the memory limit.
         queued: The plan's place in the queue of that kind, which it leaves once its last fetch has started.

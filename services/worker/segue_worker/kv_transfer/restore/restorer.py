@@ -67,7 +67,6 @@ class ChunkRestorer:
     Args:
         engine: Copies objects from RAM to the device.
         layout: The model's layer groups.
-        tiers: The worker's tiers.
         reads: The threads and limits for reading from the tiers.
         costs: The current costs of restoring and of prefilling.
         on_restored: Called for each loaded chunk of any plan, so that a chunk that S3 lacks can be saved. The caller of

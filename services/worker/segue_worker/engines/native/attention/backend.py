@@ -30,7 +30,6 @@ class StepState:
 
     Attributes:
         step: The slots, pages and masks of the step's tokens.
-        kv: The KV cache tensors.
         on_layer: Called in each layer, so that the worker's watchdog can tell a slow step from a hung device.
     """
 
@@ -87,10 +86,12 @@ def paged_attention(
 
     token_queries = query[0].transpose(0, 1)  # [T, heads, head_dim]
     heads = token_queries.shape[1]
+    # The step's decodes precede its prefills, so the outputs below are appended in the order of the step's tokens.
     outputs: list[Tensor] = []  # Each is [tokens, heads, head_dim].
     for batch in group.decodes:
-        count = batch.end - batch.start
+        count = batch.end - batch.start  # The number of sequences, each with one token.
         # Treating the query heads of one KV head as a sequence of queries avoids repeating the keys and values.
+        # Those are gathered as [count, kv_heads, context, head_dim], where all contexts are padded to the longest.
         queries = token_queries[batch.start : batch.end].reshape(count, kv_heads, heads // kv_heads, dim)
         attended = scaled_dot_product_attention(
             queries,
@@ -102,7 +103,8 @@ def paged_attention(
         outputs.append(attended.reshape(count, heads, dim))
 
     for prefill in group.prefills:
-        # The KV heads take the place of the batch dimension.
+        # The KV heads take the place of the batch dimension. The queries have the shape of the result, and the keys and
+        # values are [kv_heads, heads // kv_heads, context, head_dim].
         attended = scaled_dot_product_attention(
             torch.unflatten(query[0, :, prefill.start : prefill.end], 0, (kv_heads, -1)),
             _broadcast_kv_heads(keys.index_select(0, prefill.pages), heads),

@@ -107,7 +107,6 @@ class PageTables:
         lanes: Maximum sequences in one batch.
         max_context: Maximum tokens in one sequence.
         page_size: Tokens per page.
-        device: The model's device.
 
     Attributes:
         attention_groups: The layout's groups, each with the window that it attends to. A window in `layout` says how

@@ -39,7 +39,8 @@ class GroupUsage:
         count: The number of cache groups.
         block_size: Tokens per block.
         decode_blocks: The most blocks that a decoding job occupies at once. Full attention has no such limit.
-        prefill_blocks: The same during prefill, without transient blocks.
+        prefill_blocks: The same during prefill, without transient blocks. `_usage_of` in `internals.budget` computes
+            both. For a sliding window, this is one more than `decode_blocks`.
         kept_tokens: How many of the latest computed positions keep their blocks, or None for all.
         headroom_blocks: The most transient blocks of all jobs together.
         scratch_blocks: Further blocks whatever a job's length, for a ring buffer or the states after draft tokens.
@@ -60,6 +61,8 @@ class GroupUsage:
 
     def peak(self, start: int, end: int, *, prefilling: bool, pinned: int = 0) -> tuple[int, int]:
         """Return the most own blocks and the most transient blocks of a job in one cache group.
+
+        The caller multiplies both by `count`.
 
         Args:
             start: The first position that the job has yet to compute.
@@ -107,5 +110,8 @@ class BlockUsage:
     lookahead_tokens: int = 0
 
     def headroom(self, transient: int) -> int:
-        """Return the blocks to keep free for jobs whose peaks of transient blocks add up to `transient`."""
+        """Return the blocks to keep free for jobs whose peaks of transient blocks add up to `transient`.
+
+        That sum covers all cache groups, so each peak in it is already multiplied by its group's `count`.
+        """
         return min(transient, sum(group.count * group.headroom_blocks for group in self.groups))

@@ -151,7 +151,6 @@ class LocalCache:
         """Return any copy of an object in RAM, or None. The caller must release it.
 
         Args:
-            object_id: The object.
             is_use: True if a request needs the object, which counts as a cache hit. False if it is only copied to the
                 SSD or S3. With `ram_bytes` 0, RAM is only a buffer for such copies, and a request finds nothing.
         """
