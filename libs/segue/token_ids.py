@@ -26,7 +26,7 @@ class TokenIds(Sequence[int]):
         data: The ids as little-endian u32, which is also their form in chunk hashes, stored objects and messages.
 
     Raises:
-        TypeError: If an id is not an integer.
+        TypeError: If an id is not an integer, or if `ids` is a bytes object, which belongs in `from_bytes`.
         OverflowError: If an id does not fit u32.
     """
 
@@ -35,7 +35,7 @@ class TokenIds(Sequence[int]):
 
     def __init__(self, ids: Iterable[int] = ()) -> None:
         if isinstance(ids, bytes | bytearray):
-            raise TypeError("token ids are bytes; use TokenIds.from_bytes")
+            raise TypeError("expected integers, but got bytes; use TokenIds.from_bytes for packed ids")
         self.data = ids.data if isinstance(ids, TokenIds) else array("I", ids).tobytes()
 
     @classmethod

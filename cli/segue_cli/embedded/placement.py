@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-_SHARED_MEMORY_FRACTION = 0.8
+_DIVIDED_GPU_FRACTION = 0.8
 """Fraction of a GPU's memory that several workers split equally. The rest is for their CUDA contexts."""
 _HOST_BYTES_PER_GPU = 6 << 30
 """Estimated host memory of the processes that drive one GPU."""
@@ -35,7 +35,8 @@ class Placement:
     Attributes:
         gpus: The worker's GPUs. If there are none, it chooses its device itself.
         workers_on_gpus: The number of workers on these GPUs, including this one.
-        previous_worker: The index of the last worker before this one on the same GPUs, if there is one.
+        previous_worker: The index of the last worker before this one on the same GPUs, if there is one. vLLM sizes
+            its KV cache from a GPU's free memory, so a vLLM worker starts only once that worker is ready.
     """
 
     gpus: tuple[Gpu, ...]
@@ -49,7 +50,7 @@ class Placement:
     @property
     def memory_fraction(self) -> float | None:
         """The worker's `gpu_memory_utilization`. A worker that shares no GPU gets None, and its engine's default."""
-        return _SHARED_MEMORY_FRACTION / self.workers_on_gpus if self.is_shared else None
+        return _DIVIDED_GPU_FRACTION / self.workers_on_gpus if self.is_shared else None
 
 
 def place(workers: int, gpus: Sequence[Gpu], gpus_per_worker: int = 1) -> list[Placement]:
@@ -78,7 +79,7 @@ def place(workers: int, gpus: Sequence[Gpu], gpus_per_worker: int = 1) -> list[P
     return placements
 
 
-def workers_to_fill(gpus: int, gpus_per_worker: int, models: int, host_memory_bytes: int) -> int:
+def workers_to_fill(num_gpus: int, gpus_per_worker: int, num_models: int, host_memory_bytes: int) -> int:
     """Return the most workers per model for which each has its own GPUs and enough host memory. It may be 0."""
-    usable_gpus = min(gpus, host_memory_bytes // _HOST_BYTES_PER_GPU)
-    return usable_gpus // (gpus_per_worker * models)
+    usable_gpus = min(num_gpus, host_memory_bytes // _HOST_BYTES_PER_GPU)
+    return usable_gpus // (gpus_per_worker * num_models)

@@ -19,6 +19,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 
 DOMAIN = "segue"
 DETAILS_KEY = "grpc-status-details-bin"
+_REMEDY_KEY = "remedy"  # In the metadata of ErrorInfo, whose other keys are the names of the error's `values`.
 # HTTP/2 peers commonly reject more than 8 KiB of metadata, so long texts are truncated.
 _MAX_MESSAGE_CHARS = 2_000
 _MAX_VALUE_CHARS = 500
@@ -30,7 +31,8 @@ class ServiceError(Exception):
     Args:
         message: What went wrong.
         remedy: What the caller or operator can do about it.
-        values: The offending values, by name.
+        values: The offending values, by name. Do not use the name "remedy", whose value would replace the remedy that
+            the client decodes.
         retry_after_s: How long to wait before retrying, if known.
     """
 
@@ -84,11 +86,12 @@ class ErrorDetails:
 def status_details(error: ServiceError) -> bytes:
     """Serialize an error as a google.rpc.Status, for the trailing metadata key `DETAILS_KEY`."""
     info = error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN)
-    info.metadata["remedy"] = error.remedy[:_MAX_VALUE_CHARS]
+    info.metadata[_REMEDY_KEY] = error.remedy[:_MAX_VALUE_CHARS]
     for key, value in error.values.items():
         info.metadata[key] = value[:_MAX_VALUE_CHARS]
+    code_number = error.code.value[0]  # The value of a `grpc.StatusCode` is a pair, such as (5, "not found").
     # grpcio-status requires this code and message to equal those of the call.
-    status = status_pb2.Status(code=error.code.value[0], message=status_message(error))
+    status = status_pb2.Status(code=code_number, message=status_message(error))
     packed = any_pb2.Any()
     packed.Pack(info)
     status.details.append(packed)
@@ -125,12 +128,12 @@ def read_error(error: grpc.aio.AioRpcError) -> ErrorDetails:
                 retry_after_s = retry.retry_delay.ToMilliseconds() / 1_000
     except Exception:
         return fallback
-    values = {key: value for key, value in info.metadata.items() if key != "remedy"}
+    values = {key: value for key, value in info.metadata.items() if key != _REMEDY_KEY}
     return ErrorDetails(
         code=fallback.code,
         message=fallback.message,
         reason=info.reason,
-        remedy=info.metadata.get("remedy", ""),
+        remedy=info.metadata.get(_REMEDY_KEY, ""),
         values=values,
         retry_after_s=retry_after_s,
     )

@@ -46,12 +46,12 @@ class ApiError(Exception):
         return {"error": {"message": self.message, "type": self.type, "param": self.param, "code": self.code}}
 
     def headers(self) -> dict[str, str]:
-        """Return the advice on retries. Retry-After is at least 1 s, because clients retry immediately on 0."""
+        """Return the advice on retries."""
         if self.code == "insufficient_quota":
             return {"x-should-retry": "false"}  # The official clients would retry a 429.
         if self.retry_after_s is None:
             return {}
-        return {"retry-after": str(max(1, math.ceil(self.retry_after_s)))}
+        return {"retry-after": str(_whole_seconds(self.retry_after_s))}
 
     def with_retry_hint(self) -> ApiError:
         """Return the error for a stream whose headers are sent, with Retry-After as part of the message.
@@ -60,7 +60,12 @@ class ApiError(Exception):
         """
         if self.retry_after_s is None:
             return self
-        return replace(self, message=f"{self.message} (try again in {self.headers()['retry-after']} s)")
+        return replace(self, message=f"{self.message} (try again in {_whole_seconds(self.retry_after_s)} s)")
+
+
+def _whole_seconds(retry_after_s: float) -> int:
+    """Round a delay up, and to at least 1 s, because clients retry immediately on 0."""
+    return max(1, math.ceil(retry_after_s))
 
 
 def bad_request(message: str, param: str | None = None, code: str | None = None) -> ApiError:

@@ -12,8 +12,9 @@
 4. Keep the rest of the queue for the next pass, because a scan reads all of a tenant's records. A queued chunk that is
    used in the meantime is skipped.
 
-A pass is a `Phase`: an async generator whose bare `yield` lets the caller send a progress message. Removal first marks
-objects for deletion in etcd, and `remover.flush()` then deletes them from the bucket.
+A pass is a `Phase`: an async generator whose bare `yield` lets the caller send a progress message. Its `Run` is the
+context of one maintenance job, with the chunks' records in etcd, the bucket, the dry-run flag and any failure so far.
+Removal first marks objects for deletion in etcd, and `remover.flush()` then deletes them from the bucket.
 """
 
 from __future__ import annotations
@@ -54,12 +55,12 @@ class _Ranking(NamedTuple):
     Attributes:
         reason: SUPERSEDED if only the chunks' windows are to be removed, and otherwise EVICTED.
         short_hashes: The chunks, in the order of removal.
-        excess: By how many bytes or chunks the tenant's published chunks exceed its level.
+        over_level: By how many bytes or chunks the tenant's published chunks exceed its level.
     """
 
     reason: maintenance_pb2.CollectReason
     short_hashes: ShortHashes
-    excess: int
+    over_level: int
 
 
 def fair_cuts(amounts: Mapping[str, int], limit: int) -> dict[str, int]:
@@ -129,7 +130,7 @@ class Evictor:
         remover = Remover(run)
         try:
             for owner, cut in cuts.items():
-                async for _ in self._evict_from(run, remover, owner, resource, level=amounts[owner] - cut, excess=cut):
+                async for _ in self._evict_from(run, remover, owner, resource, level=amounts[owner] - cut, cut=cut):
                     yield
             await remover.flush()
         except BaseException:
@@ -139,27 +140,29 @@ class Evictor:
             self.forget_queues()
 
     async def _evict_from(
-        self, run: Run, remover: Remover, owner: str, resource: _Resource, level: int, excess: int
+        self, run: Run, remover: Remover, owner: str, resource: _Resource, level: int, cut: int
     ) -> Phase:
-        """Free `excess` bytes or chunks of one tenant, which brings it down to `level`."""
+        """Free `cut` bytes or chunks of one tenant, which brings it down to `level`."""
         # A queue is out of the cache while it is in use, so that no other run shares it.
         queue = self._queues.pop(owner, None)
-        excess_at_scan = None  # The excess right after this call's latest scan, or None before its first scan.
-        while excess > 0:
+        left_to_free = cut
+        left_after_scan = None  # `left_to_free` right after this call's latest scan, or None before its first scan.
+        while left_to_free > 0:
             if queue is not None and not queue.is_empty:
-                freed = await remover.mark_next(queue, enough=Usage(**{resource: excess}))
-                excess -= getattr(freed, resource)
-            elif excess == excess_at_scan:
+                freed = await remover.mark_next(queue, enough=Usage(**{resource: left_to_free}))
+                left_to_free -= getattr(freed, resource)
+            elif left_to_free == left_after_scan:
                 return  # The last scan freed nothing, so the remaining chunks are all in use.
             elif run.dry_run and queue is not None:
                 return  # A dry run removes nothing, so another scan would report the same chunks again.
             else:
+                # `revision` is etcd's revision when the scan began. A chunk whose record is written later is kept.
                 revision, ranking = await remover.scan(owner, partial(_rank, resource, level))
                 queue = RemovalQueue(owner, revision, ranking.reason, ranking.short_hashes)
-                # The scan's excess can be smaller, because it leaves out the objects that are marked for deletion.
+                # The scan can find less to free, because it leaves out the objects that are marked for deletion.
                 # Those objects are about to be freed, so no other chunks need to go in their place.
-                excess = min(excess, ranking.excess)
-                excess_at_scan = excess
+                left_to_free = min(left_to_free, ranking.over_level)
+                left_after_scan = left_to_free
             yield
 
         if queue is not None:
@@ -169,13 +172,13 @@ class Evictor:
 def _rank(resource: _Resource, level: int, forest: ChunkForest) -> _Ranking:
     """Choose the windows or chunks that a tenant loses next. `forest` has all of the tenant's published chunks."""
     amount = forest.size if resource == "bytes" else len(forest)
-    excess = amount - level
+    over_level = amount - level
 
     if resource == "bytes":  # Removing a window frees no record, so it does not help with the limit on chunks.
         windows, size = forest.superseded_windows()
         if size and size >= amount * _MIN_WINDOWS_FRACTION:
-            return _Ranking(maintenance_pb2.COLLECT_REASON_SUPERSEDED, windows, excess)
+            return _Ranking(maintenance_pb2.COLLECT_REASON_SUPERSEDED, windows, over_level)
 
-    excess_fraction = 1 - level / max(1, amount)
-    count = int(len(forest) * max(QUEUED_FRACTION, excess_fraction)) + 1
-    return _Ranking(maintenance_pb2.COLLECT_REASON_EVICTED, forest.least_recently_used(count), excess)
+    fraction_over_level = 1 - level / max(1, amount)
+    count = int(len(forest) * max(QUEUED_FRACTION, fraction_over_level)) + 1
+    return _Ranking(maintenance_pb2.COLLECT_REASON_EVICTED, forest.least_recently_used(count), over_level)

@@ -17,8 +17,15 @@ from typing import Any
 
 from pydantic_core import from_json
 
-# A first half without a second one after it, or a second half without a first one before it.
-_LONE_SURROGATE = re.compile(rb"\\u(?i:d[89ab][0-9a-f]{2}(?!\\ud[c-f])|d[c-f][0-9a-f]{2}(?<!\\ud[89ab].{8}))")
+# A surrogate pair is a first half, from d800 to dbff, and then a second half, from dc00 to dfff.
+_LONE_SURROGATE = re.compile(
+    rb"\\u(?i:"  # An escape, whose digits may be in either case, of
+    rb"d[89ab][0-9a-f]{2}"  # a first half
+    rb"(?!\\ud[c-f])"  # that no second half follows,
+    rb"|d[c-f][0-9a-f]{2}"  # or of a second half
+    rb"(?<!\\ud[89ab].{8})"  # that no first half precedes. The 8 bytes are its last 2 digits and this escape's 6 bytes.
+    rb")"
+)
 _MAX_REPLACEMENTS = 1 << 18  # Each costs a microsecond, and a hostile body has millions.
 _WINDOW_BYTES = 1 << 16  # A search holds the GIL until it ends, so a long text is searched in windows.
 _PAIR_BYTES = 12  # The length of two escapes, by which the windows overlap.

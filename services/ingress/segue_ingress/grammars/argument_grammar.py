@@ -9,13 +9,10 @@
 llguidance translates schemas only into the first. In the other two, strings have no escapes, so they and the objects
 and arrays around them are translated here. Every value that is still written as JSON is left to llguidance.
 
-Most methods return an expression in llguidance's dialect of Lark, or None if no value can match. A terminal is a
-regular expression that matches one lexeme. `&` intersects two terminals, `~` negates one, `TEXT` is any text, and `""`
-matches the empty text. The `LarkBuilder` gives names to rules and terminals, and has these helpers:
-
-    spell(text)           Exactly this text, with token ids for its markers.
-    text_without(end)     Free text that stops before `end`.
-    followed_by(x, end)   The terminal `x` and then the fixed text `end`.
+Most methods return an expression in llguidance's dialect of Lark, or None if no value can match. A rule (lower case)
+matches a sequence of lexemes and tokens. A terminal (upper case) is a regular expression that matches one lexeme. `&`
+intersects two terminals, `~` negates one, `TEXT` is any text, and `""` matches the empty text. A marker is a fixed text
+of the notation, such as `<arg_key>`. If the tokenizer has it as one token, it is written as that token's id: `<[1]>`.
 
 For Gemma 4, an object with one required string `city` gives these lines. `<[52]>` is the token of its quote, `<|"|>`.
 
@@ -25,12 +22,17 @@ For Gemma 4, an object with one required string `city` gives these lines. `<[52]
     r1: <[52]>
     T2: TEXT
 
-A `Branch` is the part of a schema that has one JSON `type`, so `{"type": ["string", "null"]}` has two. Through `allOf`
-or `$ref`, several `schemas` can apply to a branch at once. `keyword("minLength")` therefore returns a list, such as
-`[1, 5]`, or `[]` if no schema has it. Its `values` are those of an `enum` or `const`, or None without these.
+GLM-4.7 writes `<arg_key>city</arg_key><arg_value>Paris</arg_value>`. If these four markers are the tokens 1 to 4, a
+required string `city` and an optional integer `days` give the expression `r2 T3 r4 T0 r1 ( r2 T6 r4 @g5 r1)?`, with:
 
-`TaggedArguments` write a parameter as `head value tail`. The tail is the `closer`, such as `</parameter>`, with any
-line breaks around it. A format that has a `string_head` uses it in place of `head` before a string.
+    T0: TEXT
+    r1: <[4]>
+    r2: <[1]>
+    T3: "city"
+    r4: <[2]> <[3]>
+    T6: "days"
+
+`@g5` refers to a subgrammar, which here is the integer's JSON schema, for llguidance to translate.
 """
 
 from __future__ import annotations
@@ -88,7 +90,28 @@ class _RuleKey(NamedTuple):
 
 
 class ArgumentGrammar:
-    """Adds the rules for tools' arguments to a grammar. Equal schemas without references share their rules."""
+    """Adds the rules for tools' arguments to a grammar. Equal schemas without references share their rules.
+
+    The methods work on one `Branch` at a time, which is the part of a schema that has one JSON `type`. For example,
+    `{"type": ["string", "null"]}` has two. Its `values` are those of an `enum` or `const`, or None without these.
+    Through `allOf` or `$ref`, several `schemas` can apply to a branch at once. `keyword("minLength")` therefore returns
+    a list, such as `[1, 5]`, or `[]` if no schema has it.
+
+    Args:
+        lark: Collects the grammar. These of its methods are used here:
+
+            rule(x), terminal(x)   Add the expression `x` under a generated name, and return that name.
+            define(name, x)        Add a rule under a given name.
+            subgrammar(grammar)    Add a separate grammar, and return a reference to it.
+            spell(text)            Return the expression for exactly this text, with token ids for its markers.
+            text_without(end)      Return a terminal for free text that stops before the fixed text `end`.
+            followed_by(x, end)    Return the expression for the terminal `x` and then the fixed text `end`.
+            has_token(text)        Return whether the text contains a marker that is a single token.
+
+        notation: How the model writes arguments. `TaggedArguments` write a parameter as `head value tail`. The tail is
+            the `closer`, such as `</parameter>`, with any line breaks around it. A notation that has a `string_head`
+            uses it in place of `head` before a string.
+    """
 
     def __init__(self, lark: LarkBuilder, notation: JsonArguments | TaggedArguments) -> None:
         self._lark = lark
@@ -151,9 +174,11 @@ class ArgumentGrammar:
             other_branches = []  # The string is then free text, which covers the values of all other types too.
         elif infers_type:
             parsed_types = parameter_types(name or "", self._source.schema)
-            string_terminals = [self._without_other_types(text, parsed_types, tags.tail) for text in string_terminals]
+            string_terminals = [
+                self._without_other_types(terminal, parsed_types, tags.tail) for terminal in string_terminals
+            ]
 
-        string_and_tail = self._either(self._lark.followed_by(text, tags.tail) for text in string_terminals)
+        string_and_tail = self._either(self._lark.followed_by(terminal, tags.tail) for terminal in string_terminals)
         other_value = self._either(self._standard_json(branch, python=infers_type) for branch in other_branches)
         tail = self._lark.rule(self._lark.spell(tags.tail))
         forms = []
@@ -168,6 +193,8 @@ class ArgumentGrammar:
         if self._lark.has_token(tags.closer):  # A token marks the end of the string, so no regular expression has to.
             return self._restricted_string(branch, self._lark.text_without(tags.tail))
 
+        # The expression that lets a string contain its own tags is too large to be intersected with a restriction.
+        # A `minLength` of 1 is cheap enough, because it only rules out the empty string and counts no further.
         is_restricted = branch.values is not None or any(map(branch.keyword, ("pattern", "format", "maxLength")))
         is_free_text = not is_restricted and max(branch.keyword("minLength"), default=0) <= 1
         regex = tagged_string_regex(tags, may_contain_tags=is_free_text)
@@ -178,24 +205,28 @@ class ArgumentGrammar:
         before, after = head.split("%s")
         return f"{self._lark.rule(self._lark.spell(before))} {self._lark.followed_by(name_terminal, after)}"
 
-    def _without_other_types(self, text: str, types: frozenset[str], tail: str) -> str:
+    def _without_other_types(self, terminal: str, types: frozenset[str], tail: str) -> str:
         """Restrict a terminal to the strings that the parser does not take for a value of another of `types`.
 
-        If numbers are allowed, for example, the text `3` is a number and so must not be generated as a string. Text
-        that only begins like such a value is left out as well, because the greedy lexer could not go back to the value.
+        If numbers are allowed, for example, the text `3` is a number and so must not be generated as a string.
+
+        Some strings that only begin like such a value are left out as well. llguidance's lexer continues a lexeme for
+        as long as it can match, and never backtracks. If arrays are allowed and a string could begin with `[`, the
+        lexer would go on reading `[1` as that string, and no array could be generated.
         """
         # A scalar is excluded alone, and also with the first character of the tail and any text after it.
         others = [f"{_SCALARS[name]} ({quote(tail[0])} TEXT)?" for name in sorted(types & _SCALARS.keys())]
         others += [f"{_BRACKETS[name]} TEXT" for name in sorted(types & _BRACKETS.keys())]
         if not others:
-            return text
+            return terminal
         excluded = self._lark.terminal(" | ".join(others))
-        return f"({text}) & ~{excluded}"
+        return f"({terminal}) & ~{excluded}"
 
     def _raw_json_value(self, raw_quote: str, schema: object) -> str | None:
         """Return the rule for a value in JSON with raw strings, or None if no value can match."""
-        text = json.dumps(schema)
-        key = _RuleKey(text, self._source.strict, tool_number=self._tool_count if '"$ref"' in text else 0)
+        schema_text = json.dumps(schema)
+        tool_number = self._tool_count if '"$ref"' in schema_text else 0
+        key = _RuleKey(schema_text, self._source.strict, tool_number)
         if key not in self._value_rules:
             name = f"v{len(self._value_rules)}"
             # The name is recorded before the rule is built, since a schema may be recursive.
@@ -211,8 +242,8 @@ class ArgumentGrammar:
     def _raw_json_branch(self, raw_quote: str, branch: Branch) -> str | None:
         """Return the expression for the values of one branch in JSON with raw strings, or None if none can match."""
 
-        def quoted(text: str) -> str:
-            return f"{self._lark.rule(self._lark.spell(raw_quote))} {self._lark.followed_by(text, raw_quote)}"
+        def quoted(terminal: str) -> str:
+            return f"{self._lark.rule(self._lark.spell(raw_quote))} {self._lark.followed_by(terminal, raw_quote)}"
 
         def member(name: str | None, name_terminal: str, schema: object) -> str | None:
             is_unquoted = name is None or re.fullmatch(_UNQUOTED_NAME, name)
@@ -325,9 +356,9 @@ class ArgumentGrammar:
             expression = self._lark.rule(f"{expression} | {last}")
         return _Members(expression, required=left.required or right.required)
 
-    def _restricted_string(self, branch: Branch, text: str) -> str:
-        """Restrict the terminal `text` to the strings that have a branch's values, pattern, format and length."""
-        parts = [text]
+    def _restricted_string(self, branch: Branch, terminal: str) -> str:
+        """Restrict a terminal to the strings that have a branch's values, pattern, format and length."""
+        parts = [terminal]
         if branch.values is not None:
             parts.append(f"({' | '.join(map(quote, branch.values))})")
         parts += map(_containing_match, branch.keyword("pattern"))
@@ -342,7 +373,8 @@ class ArgumentGrammar:
     def _standard_json(self, branch: Branch, *, python: bool) -> str:
         """Return the expression for a value in JSON. With `python`, the constants True, False and None match too."""
         if branch.type not in ("boolean", "null"):
-            return self._lark.subgrammar({"json_schema": extract(branch, self._root)})
+            standalone_schema = extract(branch, self._root)  # It has copies of the definitions that it refers to.
+            return self._lark.subgrammar({"json_schema": standalone_schema})
         values = branch.values or ([None] if branch.type == "null" else [True, False])
         spellings = [*map(json.dumps, values), *(map(repr, values) if python else ())]
         return self._lark.terminal(" | ".join(map(quote, spellings)))

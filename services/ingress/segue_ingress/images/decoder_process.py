@@ -51,7 +51,7 @@ def _has_metadata_after_pixels(png: bytes) -> bool:
 
 def _measure(request: tuple[bytes, bool]) -> str:
     file, decode = request
-    limit_cpu(_BASE_CPU_S)
+    limit_cpu(_BASE_CPU_S)  # This is for the header, before the image's size is known.
     try:
         with open_image(file, _ReadLimitedFile) as image:
             try:
@@ -60,11 +60,12 @@ def _measure(request: tuple[bytes, bool]) -> str:
                 return f"-{error}"
             # Pillow finds an orientation that follows a PNG's pixels only by decoding them.
             if decode or (image.format == "PNG" and _has_metadata_after_pixels(file)):
+                # The new limit replaces the first one, and counts from now.
                 limit_cpu(_BASE_CPU_S + _CPU_S_PER_PIXEL * image.width * image.height)
                 image.load()
             return "+{} {}".format(*upright_size(image))
     except MemoryError:
-        raise
+        raise  # This ends the process, like the other limits. The last clause would report the file as damaged.
     except PIL.Image.DecompressionBombError:
         return "-it has too many pixels"
     except Exception:  # Pillow's parsers raise almost any type, and their messages differ between processes.

@@ -18,8 +18,7 @@ An answer that has used up its grant takes the next without interruption if it c
 ends, and it holds nothing on a worker while it waits. A non-preemptible answer must not be interrupted, so it gets a
 single grant for its whole output.
 
-`Grants` decides when a grant is available. A request's `quota.Allowance` takes it by adding to `unused_tokens`, and
-subtracts from that number as the answer generates tokens and when its slice ends.
+`Grants` only decides when a grant is available. Each request's `quota.Allowance` takes its grants and uses them up.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from collections import deque
 from segue.supervision import wait_until_set
 from segue_ingress.tenants.token_bucket import TokenBucket
 
-_MAX_GRANT_TOKENS = 1_024
+_MAX_GRANT_TOKENS = 1_024  # This is independent of the preemption quantum, which has the same size.
 _GRANTS_PER_MINUTE = 4  # Under a low limit, smaller grants keep the overdraft and a stream's gaps to about 15 s.
 _RECHECK_S = 1.0  # The longest time for which a waiting answer overlooks a changed limit.
 
@@ -40,7 +39,9 @@ class Grants:
 
     Attributes:
         bucket: The tenant's tokens per minute.
-        unused_tokens: The tokens that running answers have been granted, and have not generated yet.
+        unused_tokens: The tokens that running answers have been granted, and have not generated yet. This class only
+            reads it. `quota.Allowance` adds each grant that it takes, subtracts tokens as they are generated, and
+            subtracts the rest of the grant when a slice ends.
     """
 
     def __init__(self, bucket: TokenBucket) -> None:

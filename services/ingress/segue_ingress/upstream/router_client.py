@@ -1,14 +1,21 @@
 """Run one answer on a router, and fail over to another router without breaking its token stream.
 
-`inference/generation.py` and background responses call `RouterClient.generate` for each choice, which is one of a
-request's `n` answers. It has three nested loops:
+`inference/generation.py` and background responses call `RouterClient.generate` once for each answer. From the largest
+unit to the smallest:
 
-    generate                  for each slice of the answer, of which there is normally one
-      _run_with_failover        for each router that is tried, until the slice is finished
-        _receive_deliveries       for each message from that router
+    answer       One output. A client that sets `n` asks for several answers to one prompt, which the API calls choices.
+    slice        A part of an answer. There is only one, unless a thinking budget or a token limit ends it early.
+    submission   The rest of a slice, sent to one router on a route of its own. After a failure, another follows.
+    attempt      One worker's part of a submission. The router manages these, and the ingress only sees their tokens.
 
-A submission sends the rest of a slice to one router, on a route of its own. It includes the tokens received so far.
-The answer's `Progress` keeps those tokens and builds the submissions. The loops branch on these attributes of it:
+The code has a loop for each of the first three:
+
+    generate                  for each slice of the answer
+      _run_with_failover        for each submission of the slice
+        _receive_deliveries       for each message of the submission
+
+The answer's `Progress` keeps the tokens received so far, and includes them in each submission that it builds. The loops
+branch on these attributes of it:
 
     delivered         the generated tokens received so far
     slice_finished    the current slice has all its tokens
@@ -25,8 +32,12 @@ A submission that fails raises `ApiError`, which ends the answer, or one of thes
     _ImagesLostError      Have the sink upload the images again or replace them with text notes, and submit again.
 
 A router sends a `Delivery` with the first tokens of each attempt, and another at the end. The request's task handles
-these. The token runs in between are the hot path: the tunnel's reader passes them straight to the caller's `TokenSink`,
-through `_Answer.take_run`. While the sink is blocked, they wait in the route's bounded buffer.
+these. The token runs in between are the hot path. They reach the caller's `TokenSink` through `_Answer.take_run`, which
+is called from two tasks:
+
+- Normally the tunnel's reader calls it as a callback, while the request's task sleeps in `route.receive`.
+- If the sink is blocked or the request's task is busy, the run waits in the route's bounded buffer. The request's task
+  receives it later, and calls `take_run` itself.
 
 Each submission has a trace span named `generate`, which links to the span of the submission before it.
 """
@@ -172,7 +183,11 @@ class _ImagesLostError(Exception):
 
 
 class _SliceEndedError(Exception):
-    """The ingress has ended the slice or the whole answer, so the submission is cancelled. This is not a failure."""
+    """The ingress has ended the slice or the whole answer, so the submission is cancelled. This is not a failure.
+
+    `_receive_deliveries` catches it in the request's task. If it is raised in the tunnel's reader, the route catches it
+    there, and raises it again from the `receive` in which the request's task is waiting.
+    """
 
 
 @dataclass
@@ -217,7 +232,7 @@ class _Answer:
     def take_run(self, payload: bytes) -> bool:
         """Pass the payload's tokens on if it is a token run and the sink is not blocked. Return whether it did.
 
-        If the tunnel's reader is the caller, an exception from here is raised by the route's `receive`.
+        This may run in the tunnel's reader, so it must not block. An exception then comes out of `route.receive`.
         """
         run = AttachMessage.FromString(payload).run
         if not run.tokens or self.sink.blocked:
@@ -253,7 +268,7 @@ class _Answer:
             delivered=len(progress.delivered),
             reason=reason,
         )
-        progress.router_lost()
+        progress.router_lost()  # This counts the failover, and marks a stream that has begun as interrupted.
         if new_tokens >= CRASH_RESET_TOKENS:
             self.router_losses = 0  # The request ran well, so it is unlikely to have crashed the earlier routers.
         self.router_losses += 1
@@ -304,21 +319,21 @@ class _Answer:
 
 @dataclass
 class _Failover:
-    """The search for a router that finishes one slice.
+    """The routers that one slice has tried.
 
     A router that reaches no ready worker of the model normally holds the request until one is ready. If the submission
-    has the flag `has_alternative`, the router refuses instead. The search has these steps:
+    has the flag `has_alternative`, the router refuses instead. The routers are asked in rounds, each router once:
 
-    1. Ask one router after another with that flag, to find one that has a worker. A sole router is asked without it.
-    2. If all refuse, ask them in a second round without the flag, so that one of them holds the request.
-    3. If all refuse even so, a new request fails. An interrupted request starts over after a delay.
+    1. The first round has that flag, to find a router that has a worker. A sole router is asked without it.
+    2. If all refuse, the second round is without the flag, so that one of them holds the request.
+    3. If all refuse even so, a new request fails. An interrupted request repeats the first round after a delay.
 
     Attributes:
         last_tunnel: The tunnel of the slice's latest submission.
         refused: The tunnels whose routers have refused in this round.
         second_round: Whether this is the second round.
         lost_router: Whether the slice has lost a router.
-        backoff_s: The total delay so far between searches in which every router refused.
+        backoff_s: The sum of the delays of step 3 so far.
     """
 
     last_tunnel: Tunnel | None = None
@@ -374,10 +389,11 @@ class RouterClient:
     async def _run_slice(self, answer: _Answer) -> None:
         timeout_s = answer.progress.request.deadline_ms / 1_000
         try:
-            async with asyncio.timeout(timeout_s + _DEADLINE_SLACK_S) as answer.timeout:
+            async with asyncio.timeout(timeout_s + _DEADLINE_SLACK_S) as timeout:
+                answer.timeout = timeout  # `renew_deadline` postpones it as tokens arrive.
                 await self._run_with_failover(answer)
         except TimeoutError:
-            if answer.timeout.expired():
+            if timeout.expired():
                 raise errors.deadline_exceeded(timeout_s) from None
             raise
 
@@ -399,7 +415,7 @@ class RouterClient:
                 failover.lost_router = True
             except _RouterRefusedError as error:
                 log.debug("router refused a request", router=tunnel.peer, reason=str(error))
-                progress.router_refused()
+                progress.router_refused()  # The next router numbers the slice's attempts from the start again.
                 failover.refused.add(tunnel)
                 if not self.tunnels.has_other(failover.refused):
                     await self._start_next_round(progress, failover, str(error), had_alternative=has_alternative)
@@ -436,7 +452,7 @@ class RouterClient:
             failover.second_round = True
             return
 
-        # The routers have refused although they were free to hold the request, so this search has failed.
+        # The routers have refused although they were free to hold the request. Any further round is a first round.
         failover.second_round = False
 
         # A new request fails at once. An interrupted request starts over until its delays add up to `router_wait_s`.
@@ -489,7 +505,7 @@ class RouterClient:
                 # The tunnel's reader offers each message to `take_run`. Only those that it declines arrive here.
                 payload = await route.receive(intercept=answer.take_run)
                 await answer.sink.drain()
-                if answer.take_run(payload):  # The run arrived while the sink was blocked.
+                if answer.take_run(payload):  # The run had to wait in the route's buffer.
                     continue
                 delivery = AttachMessage.FromString(payload).delivery
                 if delivery.HasField("tokens"):
@@ -539,8 +555,10 @@ def _record_end_or_raise(progress: Progress, delivery: Delivery) -> None:
     error = delivery.error
     if delivery.HasField("completed"):
         progress.update_usage(delivery.completed.usage)
-        # A router completes a slice early if the answer has outgrown every worker's KV cache.
-        progress.stopped = not progress.slice_finished
+        # A router completes a slice that still lacks tokens if the answer has outgrown every worker's KV cache.
+        # The whole answer must then stop, or else the rest of the slice would be submitted again.
+        completed_early = not progress.slice_finished
+        progress.stopped = completed_early
     elif delivery.HasField("cancelled"):
         raise errors.cancelled_by_operator()
     elif error.refused:

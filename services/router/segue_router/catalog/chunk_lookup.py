@@ -14,7 +14,8 @@ which is the longest prefix that a worker could reuse. It begins earlier than sh
 
 - A chunk can be deleted. The whole chain is therefore fetched again once any of its entries is too old (stale).
 - A chunk's sliding windows or recurrent state can be stored later than the rest of it. For a model that has them, the
-  fetch therefore begins after the last chunk that is known to have them.
+  fetch therefore begins after the last chunk that is known to have them. The entries up to that chunk are the
+  restorable ones. For any other model, all cached entries are restorable.
 
 Concurrent requests with a common prefix share one fetch. A failing catalog is in one of two states:
 
@@ -81,9 +82,11 @@ class ChunkLookup:
         self._metrics = metrics
         self._spawn = spawn
         self._fetches_in_flight = 0
-        self._unanswered_since_ms: float | None = None  # The start of the first call since the catalog's last answer.
+        # The start of the first call since the catalog's last answer, or None if there has been no such call.
+        # The catalog is hung while this is too long ago (`_is_hung`), and so stops being hung with its next answer.
+        self._unanswered_since_ms: float | None = None
         self._is_down = False  # A lookup has used up its retries, and none has succeeded since.
-        self._joinable: dict[str, _Fetch] = {}  # Fetches that others may share, by their first uncached chunk's hash.
+        self._joinable: dict[str, _Fetch] = {}  # Fetches that others may share, by `_join_key`.
 
     def from_cache(self, prompt: HashedPrompt, request: GenerationRequest) -> HashedPrompt:
         """Return a copy of `prompt` with its cached chunk entries filled in."""
@@ -120,10 +123,20 @@ class ChunkLookup:
     ) -> LookupResult:
         """Fetch the prompt's missing chunk entries. A slow or unavailable catalog leaves just the cached ones.
 
+        The first of these cases that applies ends the call:
+
+        1. The model stores no KV cache.
+        2. The catalog is hung.
+        3. Another request's fetch is joined, and leaves nothing more to ask for.
+        4. The cache has fresh, restorable entries for the whole prompt.
+        5. Too many fetches are in flight.
+        6. This request makes a fetch of its own.
+
         Args:
             prompt: The prompt, hashed for one model variant.
             budget_s: Maximum wait. A later response still fills the cache for the next request.
-            force_refresh: Fetch the whole chain even if it is cached.
+            force_refresh: Fetch the whole chain, skipping cases 2 to 4. This is for the planner's `explain`, which
+                should show the catalog's present state, and delays no client's request by waiting.
         """
         if not prompt.model.groups:  # Its engine stores no KV cache.
             return LookupResult(prompt)
@@ -132,20 +145,20 @@ class ChunkLookup:
             return LookupResult(self.from_cache(prompt, request))
         restorable = self._restorable_prefix(prompt)
 
-        # Join another request's fetch that begins at the same chunk.
+        # Join another request's fetch for the first chunk that is not restorable, which both prompts share.
         shared = None if force_refresh else self._fetch_to_join(prompt, restorable)
         if shared is not None:
             started_ms = now_ms()
-            cached_before = len(restorable.entries)
+            shared_chunk_index = len(restorable.entries)
             self._metrics.record_lookup("shared")
             await asyncio.wait({shared.task}, timeout=budget_s)
             restorable = self._restorable_prefix(prompt)
 
-            # If the other fetch added nothing, it was late or failed, or the catalog lacks the shared chunk and thus
-            # all later ones. A second fetch would not help. If it added some chunks, the two prompts may differ after
-            # them, and this request fetches its own remainder below.
-            found_nothing = len(self._cached_prefix(prompt).entries) <= cached_before
-            if found_nothing or self._is_fully_cached(prompt, restorable.entries, request):
+            # If the shared chunk is not even cached now, the fetch was late or failed, or the catalog lacks that chunk
+            # and thus all later ones. A second fetch would not help. If it is cached, whether restorable or not, the
+            # two prompts may differ after it, and only this request's own fetch can find its later chunks and windows.
+            has_shared_chunk = shared_chunk_index < len(self._cached_prefix(prompt).entries)
+            if not has_shared_chunk or self._is_fully_cached(prompt, restorable.entries, request):
                 return LookupResult(self.from_cache(prompt, request), shared.revision)
             budget_s = max(0.0, budget_s - (now_ms() - started_ms) / 1_000)
 
@@ -159,16 +172,16 @@ class ChunkLookup:
         # Fetch the rest, and let other requests join.
         start = 0 if refresh_all else _end_of(restorable.entries)
         fetch = self._start_fetch(prompt, request, start, request.max_cached_tokens, budget_s)
-        first_hash = _first_uncached_hash(prompt, restorable.entries)
-        if first_hash is not None and first_hash not in self._joinable:
-            self._joinable[first_hash] = fetch
-            fetch.task.add_done_callback(lambda _: self._joinable.pop(first_hash))
+        key = _join_key(prompt, restorable.entries)
+        if key is not None and key not in self._joinable:
+            self._joinable[key] = fetch
+            fetch.task.add_done_callback(lambda _: self._joinable.pop(key))
         await self._wait(fetch, budget_s)
         return LookupResult(self.from_cache(prompt, request), fetch.revision)
 
-    def _fetch_to_join(self, prompt: HashedPrompt, cached: KnownPrefix) -> _Fetch | None:
-        first_hash = _first_uncached_hash(prompt, cached.entries)
-        return None if first_hash is None else self._joinable.get(first_hash)
+    def _fetch_to_join(self, prompt: HashedPrompt, restorable: KnownPrefix) -> _Fetch | None:
+        key = _join_key(prompt, restorable.entries)
+        return None if key is None else self._joinable.get(key)
 
     def _start_fetch(
         self, prompt: HashedPrompt, request: GenerationRequest, start: int, end: int, budget_s: float
@@ -186,6 +199,7 @@ class ChunkLookup:
             self._metrics.record_lookup("in_time")
 
     def _is_hung(self, budget_s: float) -> bool:
+        """Return whether the catalog has answered nothing for so long that a request with this budget skips it."""
         since_ms = self._unanswered_since_ms
         return since_ms is not None and now_ms() - since_ms > max(_HANG_MS, budget_s * 1_000)
 
@@ -304,7 +318,10 @@ def _end_of(entries: tuple[ChunkEntry, ...]) -> int:
     return entries[-1].chunk.end if entries else 0
 
 
-def _first_uncached_hash(prompt: HashedPrompt, cached: tuple[ChunkEntry, ...]) -> str | None:
-    """Return the hash of the first full chunk that is not cached, or None if all are."""
+def _join_key(prompt: HashedPrompt, restorable: tuple[ChunkEntry, ...]) -> str | None:
+    """Return the hash of the first full chunk after the restorable entries, or None if there is no such chunk.
+
+    That is the first chunk that a lookup must ask about, so lookups with the same key can share a fetch.
+    """
     chunks = prompt.chain.chunks
-    return chunks[len(cached)].hash if len(cached) < len(chunks) else None
+    return chunks[len(restorable)].hash if len(restorable) < len(chunks) else None

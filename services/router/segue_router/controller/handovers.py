@@ -73,7 +73,7 @@ CAUGHT_UP_TOKENS = 8
 CATCH_UP_PREFETCHES = 3
 """After this many prefetches a successor counts as caught up anyway, because more would bring it no closer."""
 MAX_PREFETCHES = 8
-"""After this many prefetches a handover fails, so that a busy successor does not hold up other streams' handovers."""
+"""`RouterMachine` fails a handover after this many prefetches, so that a busy successor does not hold up others."""
 MAX_BROKEN_PREFETCHES = 2
 """A stream stays where it is after this many of its prefetches failed on a worker or lost it, perhaps by a crash."""
 
@@ -181,10 +181,12 @@ class Handovers:
         self._backoff_until_ms.pop(handover.source.process, None)
 
         moves = handover.stream.moves
+        # The stream's `attempt_request` names this as the preferred worker, until a new attempt delivers tokens.
         moves.prepared_worker = successor
+        # `RouterMachine` then calibrates no predictions with this stream, whose prefix the successor had not reported.
         moves.has_switched = True
         if handover.source.process in self.leaving.unresponsive:
-            moves.left_unresponsive_worker = True
+            moves.left_unresponsive_worker = True  # `_may_begin` allows this only once.
 
     def switch_candidates(self, handover: Handover, plan: Plan) -> tuple[RankedCandidate, ...]:
         """Return the candidates with which a stream can switch now, given the plan of its next prefetch.

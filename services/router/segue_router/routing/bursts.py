@@ -12,6 +12,19 @@ decodes every request while the other workers idle. The planner applies two rule
 Both rules return a `TieBreak`, which tells `pick.rank` which candidates are tied and how to order them. Its `key`
 is hashed to order the tied workers, `window_ms` widens the tie, and `min_cached_tokens` keeps shorter prefixes out.
 
+Candidates are ranked and tied by `score_ms`, which is their predicted `ttft_ms` plus a penalty for delaying other
+requests. Nearly equal times count as equal: `tie_limit_ms(x)` is x plus 1%, or plus 2 ms if that is more.
+
+For example, a burst shares a prefix of 8,000 tokens, whose prefill takes 800 ms. Spreading may cost half of that:
+
+    worker   source of the prefix   score    tied with the best?
+    a        its device             100 ms   It is the best.
+    b        a restore from a       300 ms   Yes, because it has the prefix and is within 100 + 400 ms.
+    c        none, but it is idle   850 ms   No.
+
+If workers could not restore the prefix quickly and only a had it, c would be asked to prefill an extra copy. The tie
+would then be widened to `tie_limit_ms(850)` = 858.5 ms.
+
 A `Burst` has the `chunk_hashes` of its first request. `burst.workers` has one item for each request so far, so its
 length is the size of the burst. `config.RoutingConfig` describes the thresholds.
 """
@@ -37,7 +50,9 @@ _SPREAD_SLACK = 0.5  # Spreading may delay a request by this share of the prefil
 def initial_tiebreak(match: PrefixMatch, prefill_ms_per_token: float, min_prefill_ms: float) -> TieBreak:
     """Break ties by the first uncached chunk if the uncached chunks take at least `min_prefill_ms` to prefill."""
     chain = match.prompt.chain
-    cached = max([match.stored_tokens, *match.local_tokens.values()])  # The longest prefix that is cached anywhere.
+    # Find the longest prefix that is cached anywhere. `stored_tokens` is the longest in any RAM, on any SSD or in S3.
+    # `local_tokens` has each worker's longest on its own device, in its RAM or on its SSD.
+    cached = max([match.stored_tokens, *match.local_tokens.values()])
     new_tokens = chain.full_end - cached  # Up to the end of the prompt's last whole chunk.
     if new_tokens <= 0 or new_tokens * prefill_ms_per_token < min_prefill_ms:
         return DEFAULT_TIEBREAK
@@ -80,11 +95,7 @@ class BurstPolicy:
         return burst
 
     def spread(self, burst: Burst) -> TieBreak | None:
-        """Return a tie wide enough to include the workers that should share the burst, or None to route normally.
-
-        For example, if the cached prefix saves 800 ms of prefill, workers that have it or can restore it are tied
-        with the best candidate even if they are up to 400 ms slower.
-        """
+        """Return a tie wide enough to include the workers that should share the burst, or None to route normally."""
         best = self.ranked[0]
         chunk_tokens = self.match.prompt.chain.chunking.chunk_tokens
         tokens = best.cached_tokens - best.cached_tokens % chunk_tokens  # Other workers can fetch only whole chunks.
@@ -122,6 +133,7 @@ class BurstPolicy:
 
         for candidate in self.ranked:
             # The worker must be idle, and not much slower at a full prefill than the best worker would be.
+            # The limit is a time without a penalty, so it is compared with `ttft_ms` and not with `score_ms`.
             limit_ms = min(self._idle_full_prefill_ms(candidate), self._idle_full_prefill_ms(best) + window_ms)
             if candidate.worker not in sharing and candidate.ttft_ms <= tie_limit_ms(limit_ms):
                 return candidate
@@ -129,6 +141,7 @@ class BurstPolicy:
 
     def _device_holders(self, tokens: int) -> set[str]:
         """Return the workers that have the prefix in device pages, or are prefilling it on time."""
+        # By worker, `gpu` has the longest prefix in device pages, and `inflight` the prefixes in running prefills.
         holders = {worker for worker, prefix in self.match.gpu.items() if prefix.tokens >= tokens}
         for worker, prefixes in self.match.inflight.items():
             if any(prefix.tokens >= tokens and prefix.ready_ms >= self.now_ms - _ABANDONED_MS for prefix in prefixes):

@@ -49,8 +49,11 @@ class PlannedPrompt:
     Attributes:
         chunks: The prompt's chunks, by model fingerprint.
         burst: The burst that the request belongs to or starts.
-        preempting_tenant: The request's `tenant_tag` if the workers are full and would have to preempt other answers.
-        only_peer: The worker from which the best candidate would read, if there is exactly one.
+        preempting_tenant: Set only if the workers are full and would have to preempt other answers. It is the
+            request's `tenant_tag`, the hash by which workers report a tenant. After the offer, the same worker is not
+            asked to preempt for this tenant again until it accepts or a short backoff ends.
+        only_peer: The worker from which the best candidate would read, or "" unless there is exactly one. Later plans
+            count the workers that are reading from that peer, because they share its bandwidth.
     """
 
     chunks: Mapping[str, Sequence[chains.Node]]
@@ -80,7 +83,11 @@ class OfferAccepted:
 
 @dataclass(frozen=True, slots=True)
 class AttemptJudged:
-    """The worker reported that the attempt completed or failed. `routing.suspension` counts these for each worker."""
+    """The worker reported that the attempt completed or failed, which is evidence of that worker's health.
+
+    `routing.suspension` is a circuit breaker. It stops offers to a worker for a while if that worker keeps failing
+    requests that other workers then complete.
+    """
 
     assignment: AssignmentId
     tenant: str
@@ -98,7 +105,9 @@ class LoadReleased:
 class AttemptMeasured:
     """An attempt completed. `candidate` has the prediction and `timings` the measurement.
 
-    `timings.first_token_ms` includes the round trip: the router's time to first token minus the worker's.
+    The timings are the worker's, except that the router has added the network's round trip to one of them:
+
+        timings.first_token_ms = the worker's first_token_ms + max(0, the router's TTFT - the worker's TTFT)
     """
 
     assignment: AssignmentId

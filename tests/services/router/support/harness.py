@@ -229,7 +229,7 @@ class Harness:
         await router.worker_routes.wait_idle(TIMEOUT_S)
         assert len(router.machine) == router.machine.waiting == len(router.interpreter._timers) == 0
         spans = router.spans
-        assert not (spans._requests or spans._contexts or spans._attempts or spans._previous)
+        assert not (spans._route_spans or spans._parents or spans._attempt_spans or spans._previous_attempts)
         for view in router.monitor.fleet.views().values():
             assert not [load for load in view.assumed_loads.values() if load.accepted_ms is None]
 

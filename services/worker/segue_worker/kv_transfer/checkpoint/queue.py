@@ -12,13 +12,21 @@ the next checkpoint for each. This module does no I/O and reads no clock.
 From any stage, a checkpoint can go to SETTLED, which means that its chunk is durable or has been dropped.
 
 **Ranges.** A `CheckpointRange` is one sequence's request to save a chunk. Ranges of the same chunk share a checkpoint,
-and each gets its own `Settlement` when that checkpoint ends. A range that joins a captured checkpoint causes a repeated
-capture, because RAM may have lost the chunk. The checkpoint then waits for step 1 again without changing its stage, so
-it can be in two waiting lists at once.
+and each gets its own `Settlement` when that checkpoint ends.
+
+**Waiting lists.** Each waiting stage has a list, and a checkpoint is in the list of its `stage`. There is one addition.
+A range that joins a captured checkpoint causes a repeated capture, because RAM may have lost the chunk. The checkpoint
+then also enters the list of AWAITING_CAPTURE, while its `stage` goes on describing its way to S3:
+
+    event                          stage              in the lists of
+    the lookup has ended           AWAITING_UPLOAD    AWAITING_UPLOAD
+    another range joins            AWAITING_UPLOAD    AWAITING_UPLOAD and AWAITING_CAPTURE
+    the repeated capture starts    AWAITING_UPLOAD    AWAITING_UPLOAD
 
 **Dependencies.** In S3, a chunk is useless without its parent, the preceding chunk of its prefix. It is therefore
-published after its parent, and dropped with its parent. The sparse layer groups of a chunk (its "window": sliding
-windows or recurrent state) have a checkpoint of their own, which is a child of the chunk and has no children:
+published after its parent, and dropped with its parent. A chunk's "window" is its part in the sparse layer groups,
+those with sliding-window attention or recurrent state. It has a checkpoint of its own, which is a child of the chunk
+and has no children:
 
     chunk 0 ◀── chunk 1 ◀── chunk 2        Dropping chunk 1 also drops chunk 2 and the window.
                    ▲
@@ -61,7 +69,7 @@ _MAX_RANGES = 64
 
 
 class Stage(enum.Enum):
-    """A checkpoint's position in the pipeline."""
+    """A checkpoint's position in the pipeline. The values appear only in the log of a failed checkpoint."""
 
     AWAITING_CAPTURE = "awaiting capture"
     CAPTURING = "capturing"
@@ -75,6 +83,10 @@ class Stage(enum.Enum):
 
 
 _WAITING_STAGES = (Stage.AWAITING_CAPTURE, Stage.AWAITING_LOOKUP, Stage.AWAITING_UPLOAD, Stage.AWAITING_PUBLISH)
+_CAPTURED_STAGES = (Stage.AWAITING_UPLOAD, Stage.AWAITING_LOOKUP, Stage.AWAITING_PUBLISH)
+"""The waiting stages of steps 2 to 4, which share one limit."""
+_DROPPABLE_STAGES = (Stage.AWAITING_UPLOAD, Stage.AWAITING_LOOKUP)
+"""The stages that lose a checkpoint when that limit is exceeded. An uploaded chunk is almost durable, and is kept."""
 _REQUEUE_STAGE = {
     Stage.LOOKING_UP: Stage.AWAITING_LOOKUP,
     Stage.UPLOADING: Stage.AWAITING_UPLOAD,
@@ -86,7 +98,7 @@ class Priority(enum.IntEnum):
     """The order in which one tenant's checkpoints leave a waiting stage. Lower values go first.
 
     The two window priorities apply only to the capture, because the engine evicts windows sooner than other layer
-    groups. In the later stages, a window is REUSED or NORMAL like any chunk.
+    groups. In steps 2 to 4, a window is REUSED or NORMAL like any chunk.
     """
 
     REUSED_WINDOW = 0
@@ -230,22 +242,23 @@ class CheckpointQueue:
     A method that can end checkpoints returns their settlements, on which the caller must act.
 
     Args:
-        max_pending: The most checkpoints that wait for their capture. As many again may wait in the later stages.
+        max_pending: The most checkpoints that wait for their capture. As many again may wait in `_CAPTURED_STAGES`.
         groups: The names of all the model's layer groups.
-        sparse_groups: The names of the sparse groups, each with the number of chunks that its window spans.
+        sparse_spans: By the name of each sparse group, the number of chunks that its attention reaches over. Attention
+            over the last 512 tokens has a span of 2 chunks of 256, so a restore needs the windows of 2 chunks.
 
     Attributes:
         draining: Whether reused chunks go before the other chunks of all tenants. The checkpointer sets it.
     """
 
     def __init__(
-        self, max_pending: int, groups: Collection[str], sparse_groups: Mapping[str, int] | None = None
+        self, max_pending: int, groups: Collection[str], sparse_spans: Mapping[str, int] | None = None
     ) -> None:
         self.draining = False
         self._max_pending = max_pending
         self._all_groups = frozenset(groups)
-        self._sparse_groups = frozenset(sparse_groups or ())
-        self._longest_window_chunks = max((sparse_groups or {}).values(), default=0)
+        self._sparse_groups = frozenset(sparse_spans or ())
+        self._longest_span = max((sparse_spans or {}).values(), default=0)
 
         self._pending: dict[str, Checkpoint] = {}  # By checkpoint key.
         # A checkpoint in any stage can also be in the list of AWAITING_CAPTURE, to be captured again (see `enqueue`).
@@ -298,8 +311,9 @@ class CheckpointQueue:
         owner = _longest_backlog(awaiting_capture.lengths, newcomer=token_range.owner)
         victim = awaiting_capture.last_of(owner)
         awaiting_capture.remove(victim)
-        if victim.stage is not Stage.AWAITING_CAPTURE:
-            return []  # It loses only its repeated capture.
+        is_repeated_capture = victim.stage is not Stage.AWAITING_CAPTURE
+        if is_repeated_capture:
+            return []  # It loses only that capture, and stays on its way to S3.
         return self.settle(victim, Outcome.QUEUE_FULL)
 
     # --- Reuse ---
@@ -336,11 +350,11 @@ class CheckpointQueue:
         while keys and not self._is_pending_or_dropped(keys[-1]):
             keys.pop()
 
-        # A restore reads only the last window of a prefix, which may span several chunks.
+        # A restore reads the windows of only the last `_longest_span` chunks of a prefix.
         if self._sparse_groups:
             last_to_first = (checkpoint_key(chunk_hash, is_window=True) for chunk_hash in reversed(prompt_hashes))
             unsaved_windows = filter(self._is_pending_or_dropped, last_to_first)
-            keys += islice(unsaved_windows, self._longest_window_chunks)
+            keys += islice(unsaved_windows, self._longest_span)
 
         for key in keys:
             self.mark_reused(key)
@@ -381,12 +395,11 @@ class CheckpointQueue:
             return self.settle(checkpoint, Outcome.PARENT_DROPPED)
         self._move(checkpoint, Stage.AWAITING_LOOKUP)
 
-        later_stages = (Stage.AWAITING_UPLOAD, Stage.AWAITING_LOOKUP, Stage.AWAITING_PUBLISH)
-        later_lists = [self._waiting[stage] for stage in later_stages]
-        if sum(waiting.lengths.total() for waiting in later_lists) <= self._max_pending:
+        captured_lists = [self._waiting[stage] for stage in _CAPTURED_STAGES]
+        if sum(waiting.lengths.total() for waiting in captured_lists) <= self._max_pending:
             return []
 
-        backlogs = sum((waiting.lengths for waiting in later_lists), Counter[str]())
+        backlogs = sum((waiting.lengths for waiting in captured_lists), Counter[str]())
         owner = _longest_backlog(backlogs, newcomer=checkpoint.range.owner)
         # Only the end of a prefix is dropped, since any other chunk would take its descendants with it.
         # If the tenant has no such chunk waiting, the checkpoint that has just been captured is dropped.
@@ -395,7 +408,7 @@ class CheckpointQueue:
 
     def _drop_order(self, owner: str) -> Iterator[Checkpoint]:
         """Yield a tenant's checkpoints that are captured but not uploaded, the least valuable first."""
-        lists = (self._waiting[Stage.AWAITING_UPLOAD], self._waiting[Stage.AWAITING_LOOKUP])
+        lists = [self._waiting[stage] for stage in _DROPPABLE_STAGES]
         for waiting in lists:  # Oldest first: the longer a chunk has gone without a reuse, the less likely one becomes.
             yield from waiting.with_priority(owner, Priority.NORMAL)
         for waiting in lists:  # Among reused chunks, drop the one that would be served last.
@@ -526,7 +539,9 @@ class CheckpointQueue:
         """Return whether a checkpoint that has ended without becoming durable takes its descendants with it."""
         if outcome is Outcome.LOCAL_ONLY:
             return False  # It was kept out of S3 on purpose.
-        return checkpoint.key not in self._durable_keys  # If it was durable before it was enqueued, it still is.
+        # A chunk can be enqueued again after an earlier checkpoint has made it durable. If the new checkpoint fails,
+        # S3 still has the earlier copy, so the descendants have their parent.
+        return checkpoint.key not in self._durable_keys
 
     def forget_all_durable(self) -> None:
         """Forget which chunks are durable, after some have been deleted from S3."""

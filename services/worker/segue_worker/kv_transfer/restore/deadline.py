@@ -1,11 +1,25 @@
 """Tells a running restore how much longer it may wait for its next chunk before the worker prefills instead.
 
-A `RestoreBudget` holds the formulas of two time limits. `RestoreDeadline` supplies them with the clock, the progress of
-one `RestorePlan`, and its wait in the `RestoreQueue` behind other restores. The restore gives up in two cases:
+"Plan" here means a `RestorePlan`, the list of chunks that one restore loads, and not the router's ranked candidates. If
+a restore gives up, its request may get another plan for a shorter prefix.
 
-1. Prefill has become the better choice. The predicted time of the rest has been too long for some time, or the restore
-   has waited in the queue for longer than all of it was allowed to take.
-2. Its source has stalled. A stalled read yields no measurement, so no prediction would reveal that.
+A `RestoreBudget` computes two time limits. `RestoreDeadline` supplies it with the clock, the plan's progress, and its
+wait in the `RestoreQueue` behind other restores. The restore gives up in two cases. Both limits include a slack for
+noise, and a factor that is above 1 if a prefill would slow other requests.
+
+1. Prefill has become the better choice. The rest of the restore, with its wait in the queue, may be predicted to take
+
+       max_remaining_ms = slack + wait until a prefill could start + factor × time to prefill the rest
+
+   The restore gives up once its predictions have exceeded this for as long as the slack, or once it has waited in the
+   queue for longer than the `max_remaining_ms` of the whole plan.
+
+2. Its source has stalled. A stalled read yields no measurement, so no prediction would reveal that. The restore's time
+   so far, without its wait in the queue, may be
+
+       limit_ms = slack + max(predicted duration, prefill time saved so far, time until the latest bytes arrived)
+
+   The last term is capped in proportion to the bytes that have arrived, so a trickle cannot keep a restore alive.
 """
 
 from __future__ import annotations
@@ -70,14 +84,15 @@ class RestoreDeadline:
         self._queued.count_wait(now)  # This adds a wait that is still going on to `waited_s`.
         self._queued.max_remaining_ms = self._budget.max_remaining_ms(self._resume_at, elapsed_ms)
 
-        # The queue compares its prediction with `max_remaining_ms`. The budget tolerates being late for a short time.
+        # Case 1. `is_in_time` predicts the rest anew, and compares that with `max_remaining_ms`. `is_exhausted` records
+        # the result, and is true once the predictions have been late without a break for as long as the slack.
         in_time = self._queue.is_in_time(self._queued)
         is_predicted_late = self._budget.is_exhausted(elapsed_ms, in_time=in_time)
         # Predictions can stay too low, so the actual wait in the queue is limited as well.
         has_waited_too_long = self._queued.waited_s * 1e3 > self.initial_limit_ms
         if is_predicted_late or has_waited_too_long:
             return 0.0
-        return self._stalled_at(arrived) - now
+        return self._stalled_at(arrived) - now  # Case 2.
 
     def _stalled_at(self, arrived: Arrived) -> float:
         """Return the monotonic time at which the source counts as stalled, unless more bytes arrive.
@@ -88,10 +103,11 @@ class RestoreDeadline:
         """
         clock_start = self._started - self._spent_s + self._queued.waited_s
         # The end of the latest wait in the queue counts as progress, since the plan could start no fetch during it.
-        last_progress = max(arrived.at, self._queued.waited_until_s)
+        wait_ended_at = self._queued.waited_until_s  # A time on the clock, whereas `waited_s` is a duration.
+        last_progress_at = max(arrived.at, wait_ended_at)
         limit_ms = self._budget.limit_ms(
             self._resume_at,
             arrived_fraction=arrived.size / max(1, self._total_bytes),
-            arrived_ms=(last_progress - clock_start) * 1e3,
+            arrived_ms=(last_progress_at - clock_start) * 1e3,
         )
         return clock_start + limit_ms / 1e3

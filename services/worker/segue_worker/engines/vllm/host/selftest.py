@@ -1,12 +1,19 @@
 """Check at startup that a rank's copies move exactly the bytes of a page, whatever layout vLLM has chosen.
 
-`rank` copies by raw addresses. This test writes random patterns into a source page through the layers' own tensors, has
-the page copied, and reads the result through those tensors again. It uses the last blocks of the cache, whose offsets
-are the most likely to overflow, and first fills them all with a known byte to detect stray writes:
+A rank is vLLM's process for one GPU. The module `rank` copies pages by raw addresses, which it derives from the layers'
+tensors. This test writes random patterns into a source page through those tensors, has the page copied, and reads the
+result through the tensors again. It uses the last blocks of the cache, whose offsets are the most likely to overflow,
+and first fills them all with a known byte to detect stray writes.
 
-    blocks   ... | guard | target page | guard | source page |
+Segue stores a page by layer group, which is all layers with the same window. vLLM may divide these layers among several
+of its KV cache groups, each with blocks of its own. If a page takes one block of cache group 0 and two of cache group
+1, and the cache has 100 blocks, the test uses these:
 
-The lower guard is left out if the cache has no block for it.
+    purpose       | lower guard | target page  | middle guard | source page  |
+    block         | 92          | 93   94   95 | 96           | 97   98   99 |
+    cache group   |             | 1    1    0  |              | 1    1    0  |
+
+A guard is a block that the copy must not change. The lower one is left out if the cache has no block for it.
 """
 
 from __future__ import annotations
@@ -45,7 +52,7 @@ def check_page_copy(
     """
     all_views = [view for of_layer in views.values() for view in of_layer]
     total = len(all_views[0])
-    needed = 2 * sum(blocks_per_page.values()) + 1
+    needed = 2 * sum(blocks_per_page.values()) + 1  # The source page, the target page and the middle guard.
     if needed > total:
         raise HostStartError(
             f"the KV cache has {total} blocks, and two pages need {needed}: give it more memory, "
@@ -53,7 +60,8 @@ def check_page_copy(
         )
 
     # Choose the blocks from the last one down. Cache groups overlay each other, so each needs blocks of its own.
-    tested = range(max(0, total - needed - 1), total)
+    lower_guard = total - needed - 1  # This is -1 if the cache has no block for it.
+    tested = range(max(0, lower_guard), total)
     unused = iter(tested[::-1])
     source = {cache_group: list(islice(unused, count)) for cache_group, count in blocks_per_page.items()}
     middle_guard = next(unused)

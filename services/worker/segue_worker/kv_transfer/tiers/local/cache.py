@@ -4,7 +4,8 @@ Objects enter RAM first, from the device or another tier. The checkpointer and r
 background threads write the objects to the SSD. A slow or hung disk therefore delays no request. It only ends up with
 fewer objects. Neither tier is durable.
 
-A reader "borrows" an object in RAM, which protects it from eviction until the reader releases it.
+A reader "borrows" an object in RAM, which protects it from eviction until the reader releases it. A borrow is
+a "use" (`is_use`) if a request needs the object. Only a use counts as a cache hit and makes the object stay longer.
 
 When the disk falls behind, writes are dropped. A chunk is useless without its parent, so the descendants of a dropped
 chunk are dropped too, until the disk has caught up. The SSD thus keeps the start of a prefix, and not scattered chunks.
@@ -79,6 +80,7 @@ class LocalCache:
         self._write_ended = threading.Condition(self._lock)
         self._writes: dict[ObjectKey, Future[None]] = {}  # The SSD writes that are queued or running.
         # Each write keeps its object in RAM. This is how many more bytes writes may hold before new ones are dropped.
+        # Writes get half of the RAM tier, so that a slow disk leaves the rest evictable, but at least their own buffer.
         self._free_write_bytes = max(settings.write_buffer_bytes, settings.ram_bytes // 2)
         # The hashes of the chunks whose writes have been dropped since the disk last caught up.
         self._dropped_chunks: LRUCache[str, None] = LRUCache(_MAX_DROPPED_CHUNKS)

@@ -23,8 +23,8 @@ ALIGNMENT = 4_096
 
 def aligned(size: int) -> int:
     """Return the length of the extent that holds `size` bytes."""
-    blocks = (size + ALIGNMENT - 1) // ALIGNMENT
-    return max(1, blocks) * ALIGNMENT
+    rounded_up = (size + ALIGNMENT - 1) // ALIGNMENT * ALIGNMENT
+    return max(ALIGNMENT, rounded_up)
 
 
 class Extents:
@@ -72,19 +72,31 @@ class Extents:
         or meets extents that cannot be evicted. The largest holes go first, because they need the fewest evictions.
         """
         for hole_length, hole in reversed(self._holes):
-            length = hole_length  # Grows by each neighbour that would become part of the hole.
-            victims = []
-            for neighbours in (self._after(hole), self._before(hole)):
-                for offset in neighbours:
-                    is_extent = offset in self._taken
-                    if length >= size or (is_extent and not is_evictable(offset)):
-                        break
-                    length += self._lengths[offset]
-                    if is_extent:
-                        victims.append(offset)
-            if length >= size:
-                return victims
+            missing = size - hole_length
+            victims_after, missing = self._widen(self._after(hole), missing, is_evictable)
+            victims_before, missing = self._widen(self._before(hole), missing, is_evictable)
+            if missing <= 0:
+                return victims_after + victims_before
         return self._first_evictable_run(size, is_evictable)
+
+    def _widen(
+        self, neighbours: Iterator[int], missing: int, is_evictable: Callable[[int], bool]
+    ) -> tuple[list[int], int]:
+        """Plan to widen a hole by `missing` bytes on one side. Return the extents to free, and the bytes still missing.
+
+        Args:
+            neighbours: The holes and extents on that side, nearest first.
+        """
+        victims = []
+        for offset in neighbours:
+            if missing <= 0:
+                break
+            if offset in self._taken:
+                if not is_evictable(offset):
+                    break
+                victims.append(offset)
+            missing -= self._lengths[offset]
+        return victims, missing
 
     def _first_evictable_run(self, size: int, is_evictable: Callable[[int], bool]) -> list[int]:
         """Return adjacent evictable extents that cover `size` bytes. This is for when no hole can be widened."""

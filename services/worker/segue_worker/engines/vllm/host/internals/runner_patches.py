@@ -5,7 +5,10 @@ each rank, and that argument is vLLM's `Worker`. The patches have two purposes:
 
 - With speculative decoding, they attribute NaN logits to the right request. A request then has several rows of logits:
   one for its next token, and one for each draft token.
-- They let a request resume with earlier output on V1, the older model runner that only vLLM 0.32 has.
+- They let a request resume with earlier output on the V1 model runner.
+
+"V1" here is the older of vLLM's two model runners, which among the supported versions only 0.32 has. It does not mean
+vLLM's V1 engine, the package `vllm.v1`, to which both runners belong.
 """
 
 from __future__ import annotations
@@ -89,11 +92,13 @@ def _make_v1_resumable(worker: Any) -> None:
 
     def resumed_state(**fields: Any) -> Any:
         """Give a new request the output of its earlier attempts, and no generator of its own."""
+        # The host sets `earlier_output` on every request, in `internals/requests.py`. It is empty unless one resumes.
         output = list(fields["sampling_params"].extra_args["earlier_output"])
         return request_state(**fields | {"output_token_ids": output, "generator": None})
 
     def sample_by_position(logits: Any, drafts: Any) -> Any:
         """Seed each request's draw with its position, so that a resumed stream draws the same."""
+        # `host/sampling.py` gives every request a seed, even if its client has set none.
         generators = {
             row: torch.Generator(logits.device).manual_seed(state.sampling_params.seed + state.num_tokens)
             for row, state in enumerate(map(runner.requests.__getitem__, runner.input_batch.req_ids))
