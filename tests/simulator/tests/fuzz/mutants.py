@@ -23,7 +23,6 @@ _MACHINES = {"router": router, "worker": worker}
 EQUIVALENT = {
     "worker fence/no-tunnel": "A lost tunnel without assignments has nothing to cancel.",
     "worker fence/already-draining": "Draining is idempotent.",
-    "discovery rejection/unknown-tunnel": "The caller repeats the check to narrow a type.",
 }
 """The mutants that behave exactly like the original, with the reason."""
 
