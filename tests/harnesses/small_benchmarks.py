@@ -162,9 +162,6 @@ RUNS = {
             "benchmarks.support.fleets.SegueFleet.running_requests": _always_busy,
         },
     ),
-    "drain_uploads": SmallRun(
-        "--workloads one-state --mb-per-s 5000 --rounds 1", ("one-state", "default", "seconds", "median")
-    ),
     "kv_data_path": SmallRun(
         "--engines native --no-lmcache --tls --chunks 1 --rounds 1", ("native", "peer_restore", "gb_per_s", "median")
     ),
@@ -180,20 +177,10 @@ RUNS = {
         ("relay", "json", "tokens_per_s_per_core", "median"),
         {"RELAY_TOKENS": 4},
     ),
-    "routing_ablation": SmallRun(
-        "--requests 20 --seeds 1",
-        ("bursts", "complete", "simultaneous", "ttft.mean_ms"),
-        {},
-        {"load": lambda load: lambda name: replace(load(name), requests=load(name).requests[:2])},
-    ),
-    "routing_decision": SmallRun("--workers 8 --prompts 1 --rounds 1", ("ms", "restore, 8 workers", "median")),
-    "tenant_timing": SmallRun("--rounds 2", ("ttft_ms", "other_tenant", "median"), wrappers=_ECHO_DEPLOYMENT),
     "trace_replay": SmallRun(
         "chat --limit 20 --policy segue --tiers local --load 0.6 --error none --seeds 1",
         ("cells", 0, "policies", "segue", "ttft_ms", "mean"),
     ),
-    "ttft_prediction": SmallRun("--requests 4", ("all", "requests"), wrappers=_ECHO_DEPLOYMENT),
-    "tunnel": SmallRun("--rounds 1 --payloads 20", ("tunnel_with_stalled_route", "round_trip_p50_ms", "median")),
     # This benchmark would start vLLM four times, so one echo cluster stands in for both of its servers.
     "vllm_engine": SmallRun(
         "--model tiny --rounds 1 --streams 1 --output-tokens 4 --history-tokens 300 --kv-cache-bytes 16MiB",

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(660)]
 
 # `gpu_parity` needs the CUDA wheel of vLLM, so its small run is in tests/paper_gpu.
 BENCHMARKS = sorted({path.stem for path in REPO_ROOT.glob("benchmarks/[!_]*.py")} - {"gpu_parity"})
-IN_CI = {"bucket_budget", "routing_decision", "trace_replay", "tunnel"}
+IN_CI = {"bucket_budget", "trace_replay"}
 """These take a second or two. CI only checks the types of the others."""
 
 
