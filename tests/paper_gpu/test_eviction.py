@@ -34,5 +34,5 @@ async def test_eviction_causes_no_preemption_leak_or_wrong_block(family: familie
         await asyncio.gather(*(converse(random.Random(seed)) for seed in range(12)))
         await server.wait_idle()
         stats = server.engine.stats()
-    assert stats.evicted_pages["capacity"] and server.gpu.totals["right_blocks"]
+    assert stats.evicted_pages["unknown"] and server.gpu.totals["right_blocks"]
     assert (stats.preemptions, stats.largest_group.reserved, server.gpu.totals["wrong_blocks"]) == (0, 0, 0)

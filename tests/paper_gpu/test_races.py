@@ -53,7 +53,7 @@ async def count_races(folder: Path, family: Family, flags: str, fault: str = "")
         await asyncio.gather(*(converse(random.Random(seed)) for seed in range(CONVERSATIONS)))
         await server.wait_idle()
         await checked_answer(server, text(8, random.Random(-1)))  # Its step reports the last copies.
-        assert server.engine.stats().evicted_pages["capacity"]
+        assert server.engine.stats().evicted_pages["unknown"]
     assert server.gpu.totals["load_overlaps"] and server.gpu.totals["capture_overlaps"]
     return server.gpu.totals
 

@@ -15,7 +15,6 @@ from segue.protocol.messages import Pages
 from segue.service.metrics import Metrics
 from segue_worker.controller.state import Phase
 from segue_worker.engines.base import EngineStats
-from segue_worker.paging.eviction import EvictionReason
 from segue_worker.worker import Worker
 
 
@@ -44,7 +43,7 @@ class WorkerCounts:
     prefilled_tokens: int = counter("Prompt tokens that were computed, because no cache supplied them")
     fetched_images: int = counter("Images that were read from the bucket, because no cached prefix covered them")
     kv_cache_usage_perc: float = gauge("Fraction of the fullest layer group's pages that new requests cannot use")
-    evicted_pages: dict[str, int] = counter_by("reason", (), "KV cache pages evicted")
+    evicted_pages: dict[str, int] = counter_by("reason", (), "KV cache pages evicted; vLLM gives no reason")
     engine_preemptions: int = counter("Requests that vLLM's own scheduler preempted; this should stay 0")
     spec_decode_num_draft_tokens: int = counter("Tokens that speculative decoding proposed")
     spec_decode_num_accepted_tokens: int = counter("Draft tokens that the model confirmed")
@@ -92,7 +91,7 @@ def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
         prefilled_tokens=stats.prefilled_tokens - warmup.prefilled_tokens,
         fetched_images=stats.fetched_images,
         kv_cache_usage_perc=max(1 - (pages.free + pages.evictable) / pages.total for pages in stats.pages.values()),
-        evicted_pages={reason.value: stats.evicted_pages.get(reason.value, 0) for reason in EvictionReason},
+        evicted_pages=dict(stats.evicted_pages),
         engine_preemptions=stats.preemptions,
         spec_decode_num_draft_tokens=stats.draft_tokens - warmup.draft_tokens,
         spec_decode_num_accepted_tokens=stats.accepted_tokens - warmup.accepted_tokens,

@@ -1,5 +1,8 @@
 """The worker's metrics follow its requests and its KV cache pages."""
 
+from dataclasses import replace
+from unittest.mock import patch
+
 from segue.service.metrics import Metrics
 from segue_worker.metrics import export_metrics
 from tests.services.worker.harness import generate_request, running
@@ -39,3 +42,20 @@ async def test_requests_and_pages_are_reported_during_and_after_a_prefill() -> N
         assert read("pages", state="evictable") > 0
         assert read("results_total", status="completed") == len(streams)
         assert read("prefilled_tokens_total") == 100 * len(streams)
+
+
+async def test_only_the_eviction_reasons_that_the_engine_tells_apart_are_exported() -> None:
+    """A `pressure` of 0 from vLLM, which gives no reasons, would claim that no unsaved page was evicted."""
+    async with running() as worker:
+        metrics = Metrics("worker")
+        export_metrics(metrics, worker)
+
+        def read() -> dict[str, float]:
+            samples = [sample for family in metrics.registry.collect() for sample in family.samples]
+            evictions = [sample for sample in samples if sample.name == "segue_worker_evicted_pages_total"]
+            return {sample.labels["reason"]: sample.value for sample in evictions}
+
+        assert read() == {"capacity": 0, "window": 0, "pressure": 0, "unused": 0, "purge": 0}
+        vllm_stats = replace(worker.engine.stats(), evicted_pages={"unknown": 3})
+        with patch.object(worker.engine, "stats", return_value=vllm_stats):
+            assert read() == {"unknown": 3}

@@ -170,7 +170,7 @@ class EngineStats:
 
     Attributes:
         pages: Current page counts by layer group name.
-        evicted_pages: Pages evicted since startup, by reason.
+        evicted_pages: Pages evicted since startup, for each reason that the engine can tell apart, even if none were.
         coalesced_jobs: Jobs now waiting for another job to compute a shared prefix.
         preemptions: Engine preemptions, in which a running job lost its KV cache and had to recompute it. Admission
             should prevent them. The worker's own preemptions are not counted here.

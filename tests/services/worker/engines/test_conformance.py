@@ -501,4 +501,8 @@ async def test_a_prefix_is_reported_as_in_flight_then_cached_then_evicted(driver
                 engine.settle_checkpoint(chunk, durable=True)
     assert digest in engine.residency_since(cached.version).removed
     assert await driver.capture(run.ranges[0]) is None
-    assert sum(engine.stats().evicted_pages.values()) > 0
+    evicted = engine.stats().evicted_pages
+    if isinstance(engine, VllmEngine):
+        assert evicted.keys() == {"unknown"} and evicted["unknown"] > 0
+    else:
+        assert evicted["pressure"] > 0 == evicted["capacity"]

@@ -110,7 +110,7 @@ async def test_mixed_traffic_with_restarts(tiny_folder, stores, tmp_path, monkey
         async with run_worker(tiny_folder, stores, cache_tokens=2_048, **settings) as worker:
             await asyncio.gather(*(traffic.run_client(worker) for _ in range(8)))
             await worker.wait_idle()
-            traffic.counts.update(restarts=1, evictions=int("capacity" in worker.engine.stats().evicted_pages))
+            traffic.counts.update(restarts=1, evictions=int(worker.engine.stats().evicted_pages["capacity"] > 0))
         gc.collect()
         memory.append(resident_bytes(os.getpid()))
     if soak:

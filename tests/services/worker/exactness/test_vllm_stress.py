@@ -165,4 +165,4 @@ async def assert_no_preemption_or_leak(worker: VllmWorker) -> None:
     engine = worker.engine
     await worker.wait_idle()
     assert_no_pages_in_use(engine)
-    assert engine.stats().preemptions == 0 < engine.stats().evicted_pages["capacity"]
+    assert engine.stats().preemptions == 0 < engine.stats().evicted_pages["unknown"]

@@ -76,6 +76,7 @@ from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.reload_cost import ReloadCost
 from segue_worker.paging.admission import AllocationRequest
 from segue_worker.paging.errors import PrefixGoneError, ReservationError
+from segue_worker.paging.eviction import EvictionReason
 from segue_worker.paging.pool import PagePool
 from segue_worker.paging.sequence import Namespace
 from segue_worker.paging.sizing import GroupSpec, PageSizes
@@ -373,9 +374,10 @@ class PagedEngine(Engine):
         return self._estimate_queue_ms(prefill_tokens, output_tokens)
 
     def stats(self) -> EngineStats:
+        evicted = self.pool.evicted_pages()
         return EngineStats(
             pages=self.pool.pages(),
-            evicted_pages=self.pool.evicted_pages(),
+            evicted_pages={reason.value: evicted.get(reason.value, 0) for reason in EvictionReason},
             coalesced_jobs=len(self._coalescer),
             prefilled_tokens=self._prefilled_tokens,
         )

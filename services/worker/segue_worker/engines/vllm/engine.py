@@ -625,7 +625,8 @@ class VllmEngine(Engine):
         awaiting_growth = {job.assignment for job in self._jobs_by_id.values() if job.generated >= job.output_tokens}
         return EngineStats(
             pages={group.name: pool for group in self._info.layout.groups},
-            evicted_pages={"capacity": self._prefixes.evicted_pages},
+            # vLLM does not say why it evicted a block, and it does not know which blocks still await a checkpoint.
+            evicted_pages={"unknown": self._prefixes.evicted_pages},
             coalesced_jobs=self._count_jobs(JobStage.AWAITING_RESTORE),
             fetching_jobs=self._count_jobs(JobStage.FETCHING),
             fetched_images=self._images.fetched if self._images else 0,

@@ -63,6 +63,22 @@ async def test_blocks_stay_reserved_until_the_host_has_released_them() -> None:
         assert_no_pages_in_use(driver.engine)
 
 
+async def test_an_eviction_gets_no_reason_that_vllm_has_not_given() -> None:
+    """These pages still await their checkpoint, which the native engine would report as `pressure`."""
+    async with scripted() as (driver, host):
+        run = driver.submit(driver.reserve(prompt(256)))
+        submit = await host.take(protocol.Submit)
+        keys = protocol.page_keys(submit.root, prompt(256), PAGE)
+        prefilled = protocol.Prefilled(submit.job, end=256, num_tokens=256)
+        await host.report(protocol.Started(submit.job, cached_tokens=0), prefilled, sampled(submit.job, 7), cached=keys)
+        await host.report(protocol.Ended(submit.job, FinishReason.LENGTH), protocol.Released(submit.job))
+        assert (await driver.finish(run)).ranges
+
+        (group,) = driver.info.layout.groups
+        await host.report(evicted={group.name: keys})
+        assert driver.engine.stats().evicted_pages == {"unknown": len(keys)}
+
+
 async def test_growth_reaches_the_host_only_after_the_job_and_only_if_it_fits() -> None:
     async with scripted() as (driver, host):
         engine = driver.engine
