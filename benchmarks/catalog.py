@@ -15,11 +15,12 @@ import time
 import urllib.request
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import grpc
 
 from benchmarks.support.cpu import cpu_seconds
-from benchmarks.support.report import progress, spread, write_report
+from benchmarks.support.report import format_spread, print_table, progress, spread, write_report
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
 from segue_catalog.chunks.budget import Usage
@@ -175,7 +176,7 @@ def spreads(samples: Sequence[Mapping[str, float]]) -> dict[str, object]:
     return {name: spread(sample[name] for sample in samples) for name in samples[0]}
 
 
-async def measure(folder: Path, records: int, rounds: int) -> dict[str, object]:
+async def measure(folder: Path, records: int, rounds: int) -> dict[str, Any]:
     etcd = EtcdServer.in_dir(folder / "etcd")
     s3 = MinioServer.in_dir(folder / "s3")
     address = ServiceAddress.allocate()
@@ -230,13 +231,36 @@ async def measure(folder: Path, records: int, rounds: int) -> dict[str, object]:
         }
 
 
+def show(results: Mapping[str, Any]) -> None:
+    """Print the table of docs/benchmarks.md."""
+    collection = results["collection"]
+    eviction = results["eviction"]
+    rows = {
+        "Peak memory of the catalog, MiB": f"{results['catalog_peak_mib']:,}",
+        "Peak memory of etcd, with its mapped database and its log, MiB": f"{results['etcd_peak_mib']:,}",
+        "etcd's data without history, bytes per chunk": f"{results['etcd_bytes_per_chunk']:,}",
+        "A collection that reads every record, CPU s": format_spread(collection["total_cpu_s"]),
+        "etcd's part of that, CPU s": format_spread(collection["etcd_cpu_s"]),
+        "Eviction with its scans, chunks/s": format_spread(eviction["sustained_per_s"]),
+        "MinIO alone, deleting in batches, objects/s": format_spread(eviction["store_alone_per_s"]),
+    }
+    for size in CHUNKS_PER_CALL:
+        calls = results[f"{size}_per_call"]
+        rows[f"Publishing {size} per call, chunks/s"] = format_spread(calls["published_chunks_per_s"])
+        cpu_ms = (f"{calls[f'{process}_cpu_ms_per_chunk']['median']:.1f}" for process in ("catalog", "etcd"))
+        rows[f"Publishing {size} per call, CPU ms per chunk in the catalog and in etcd"] = " and ".join(cpu_ms)
+    print_table(["", "Result"], rows.items())
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--records", type=int, default=1_000_000, help="Chunk records to write first.")
     parser.add_argument("--rounds", type=int, default=3, help="Rounds of each measurement.")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="segue-bench-") as folder:
-        write_report("catalog", asyncio.run(measure(Path(folder), arguments.records, arguments.rounds)))
+        results = asyncio.run(measure(Path(folder), arguments.records, arguments.rounds))
+    write_report("catalog", results)
+    show(results)
 
 
 if __name__ == "__main__":

@@ -13,11 +13,12 @@ from collections import defaultdict
 from contextlib import AsyncExitStack
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import numpy as np
 
-from benchmarks.support.report import spread, write_report
+from benchmarks.support.report import format_spread, print_table, spread, write_report
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
@@ -43,7 +44,7 @@ async def token_gaps_ms(worker: ModelWorker, prompts: list[list[int]], steps: in
     return [(later - earlier) * 1e3 for earlier, later in pairwise(answers[-1].token_times_s)]
 
 
-async def measure(folder: Path, args: argparse.Namespace) -> dict[str, object]:
+async def measure(folder: Path, args: argparse.Namespace) -> dict[str, Any]:
     async with AsyncExitStack() as stack:
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="segue-checkpoint-")))
         supervisor = stack.enter_context(BackgroundSupervisor())
@@ -80,7 +81,13 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=16)
     args = parser.parse_args()
     folder = resolve(args.model, default_cache(), lambda *_: None)
-    write_report("checkpoint_overhead", vars(args) | asyncio.run(measure(folder, args)))
+    results = asyncio.run(measure(folder, args))
+    write_report("checkpoint_overhead", vars(args) | results)
+    rows = [
+        [mode.capitalize(), *(format_spread(results[mode][f"token_gap_{part}_ms"]) for part in ("p50", "p99"))]
+        for mode in ("off", "on")
+    ]
+    print_table(["Checkpoints", "Gap between tokens, p50, ms", "Gap between tokens, p99, ms"], rows)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """Compare one Segue worker on its native engine with vLLM and llama.cpp, through their HTTP APIs on the CPU.
 
 The servers start once and get the same prompts. While one is measured, the others are stopped with SIGSTOP.
-docs/benchmarks.md describes the rows. The report is saved after each system's round, and a run with the same settings
-replaces only the systems that it measures. In this module, the peers are vLLM and llama.cpp.
+docs/benchmarks.md describes the columns. The report is saved after each system's round, and a run with the same commit
+and settings replaces only the systems that it measures. In this module, the peers are vLLM and llama.cpp.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import shlex
 import signal
 import sys
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -25,7 +25,7 @@ import httpx2
 from benchmarks.support.flags import parse_flags
 from benchmarks.support.llama_cpp import convert, llama_server
 from benchmarks.support.plots import Bar, Panel, plot
-from benchmarks.support.report import commit, earlier_systems, progress, save_report, spread
+from benchmarks.support.report import earlier_systems, progress, save_report, spread
 from benchmarks.support.servers import log_file, plain_vllm, segue_cluster, wait_for_checkpoints
 from benchmarks.support.streams import TIMEOUT_S, Client, decode_rate, http_client
 from segue_cli.embedded.children import Child, Supervisor
@@ -46,7 +46,6 @@ SYSTEMS = {
     "llama-f16": "llama.cpp, f16 weights",
     "llama-q8_0": "llama.cpp, Q8_0 weights",
 }
-FP32_PEERS = ("vllm", "llama-f32")
 STREAMS = 8
 SHORT_PROMPT_TOKENS = 16
 NEW_TOKENS = 8
@@ -77,12 +76,10 @@ class Settings:
 
 @dataclass(frozen=True)
 class Metric:
-    """A row of the table. Its `target` is a ratio of Segue's median to that of the best of the `peers`."""
+    """A column of the table."""
 
     title: str
     unit: str
-    target: float
-    peers: tuple[str, ...] = FP32_PEERS
 
     @property
     def higher_is_better(self) -> bool:
@@ -90,12 +87,12 @@ class Metric:
 
 
 METRICS = {
-    "decode": Metric("Decode, 1 stream", "tokens/s", 1.0, ("llama-f32",)),
-    "decode_long": Metric("Decode, 1 stream, long context", "tokens/s", 1.2),
-    "decode_batch": Metric(f"Decode, {STREAMS} streams", "tokens/s", 1.5),
-    "ttft_cold": Metric("TTFT, cold long prompt", "ms", 1.0),
-    "ttft_warm": Metric(f"TTFT, same plus {NEW_TOKENS} tokens", "ms", 1.0),
-    "gap": Metric("Longest gap beside a prefill", "ms", 0.2),
+    "decode": Metric("Decode, 1 stream", "tokens/s"),
+    "decode_long": Metric("Decode, 1 stream, long context", "tokens/s"),
+    "decode_batch": Metric(f"Decode, {STREAMS} streams", "tokens/s"),
+    "ttft_cold": Metric("TTFT, cold long prompt", "ms"),
+    "ttft_warm": Metric(f"TTFT, same plus {NEW_TOKENS} tokens", "ms"),
+    "gap": Metric("Longest gap beside a prefill", "ms"),
 }
 
 
@@ -224,7 +221,7 @@ async def measure(systems: Sequence[str], settings: Settings, results: Results) 
             try:
                 server = await start(system, settings, folder, http, stack)
                 stack.callback(server.signal, signal.SIGCONT)  # A stopped process would not act on SIGTERM.
-                results[system] = {"commit": commit(), "sample": await warm_up(server, folder), "rounds": []}
+                results[system] = {"sample": await warm_up(server, folder), "rounds": []}
                 server.signal(signal.SIGSTOP)
                 servers[system] = server
             except Exception:
@@ -260,22 +257,8 @@ async def warm_up(server: Server, folder: Path) -> str:
     return sample.text
 
 
-def versus(metric: Metric, medians: Mapping[str, float], system: str, peers: Sequence[str]) -> str:
-    """Compare a system's median with the best of the peers, if they were all measured."""
-    if not medians.keys() >= {system, *peers}:
-        return "not measured"
-    peer_medians = [medians[peer] for peer in peers]
-    if metric.higher_is_better:
-        ratio = medians[system] / max(peer_medians)
-        met = ratio >= metric.target
-    else:
-        ratio = medians[system] / min(peer_medians)
-        met = ratio <= metric.target
-    return f"{ratio:.2f}x, {'met' if met else 'missed'}"
-
-
 def show(settings: Settings, results: Results) -> None:
-    """Print the results and the targets as Markdown tables, and plot the results."""
+    """Print the results as a Markdown table, and plot them."""
     summaries = {system: results[system]["summary"] for system in SYSTEMS if "summary" in results.get(system, {})}
     print("| System | " + " | ".join(f"{metric.title}, {metric.unit}" for metric in METRICS.values()) + " |")
     print("|---" * (1 + len(METRICS)) + "|")
@@ -283,15 +266,9 @@ def show(settings: Settings, results: Results) -> None:
         cells = ("{} ({}–{})".format(*map(_number, summary[name].values())) for name in METRICS)
         print(f"| {SYSTEMS[system]} | {' | '.join(cells)} |")
 
-    print("\n| | Target | Segue fp32 against fp32 | Segue fp16 against fp32 | Segue fp16 against llama.cpp f16 |")
-    print("|---" * 5 + "|")
     panels = []
     for name, metric in METRICS.items():
         medians = {system: summary[name]["median"] for system, summary in summaries.items()}
-        pairs = (("segue", metric.peers), ("segue-f16", metric.peers), ("segue-f16", ("llama-f16",)))
-        peer = "the better peer" if len(metric.peers) > 1 else "llama.cpp"
-        target = f"{'≥' if metric.higher_is_better else '≤'} {metric.target}x {peer}"
-        print(f"| {metric.title} | {target} | {' | '.join(versus(metric, medians, *pair) for pair in pairs)} |")
         bars = {
             SYSTEMS[system]: Bar(
                 median, _number(median), (summaries[system][name]["min"], summaries[system][name]["max"])

@@ -31,7 +31,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.light_workers import ANSWER_TOKENS, STEP_TOKENS, keep_busy, light_worker, random_tokens
-from benchmarks.support.report import progress, write_report
+from benchmarks.support.report import print_table, progress, write_report
 from segue.contracts.v1 import registration_pb2, router_pb2, router_pb2_grpc
 from segue.protocol.messages import CompletedDelivery, ErrorDelivery
 from segue.protocol.wire.convert import to_proto
@@ -44,8 +44,6 @@ from tests.services.router.support.fake_catalog import fake_catalog
 from tests.services.router.support.harness import Ingress, ingress_to, request
 from tests.services.worker.harness import SALT
 
-AIMS = {"cores_without_requests": 0.25, "peak_rss_mib": 400, "start_cpu_s": 6, "swap_stall_ms": 100, "lost_workers": 0}
-"""Upper limits for 200 workers."""
 HISTORY_TOKENS = 94_000
 SETTLE_S = 5.0  # The RAM and SSD tiers take a few heartbeats to list.
 POLL_S = 0.5
@@ -219,14 +217,21 @@ async def run(args: argparse.Namespace) -> dict[str, float]:
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--workers", type=int, default=200, help="The aims apply to 200.")
+    parser.add_argument("--workers", type=int, default=200, help="The size of the fleet.")
     parser.add_argument("--agents", type=int, default=16, help="Each sends a step about every two seconds.")
     parser.add_argument("--seconds", type=float, default=12, help="The measured time of a phase.")
     args = parser.parse_args()
     with asyncio.Runner(loop_factory=EventLoop) as runner:
         figures = {name: round(value, 3) for name, value in runner.run(run(args)).items()}
-    missed = [name for name, limit in AIMS.items() if figures[name] > limit]
-    write_report("fleet", {"workers": args.workers, **figures, "aims": AIMS, "missed_aims": missed})
+    write_report("fleet", {"workers": args.workers, **figures})
+    columns = {
+        "Cores without requests": f"{figures['cores_without_requests']:.2f}",
+        "Peak RSS": f"{figures['peak_rss_mib']:.0f} MiB",
+        "CPU time to start": f"{figures['start_cpu_s']:.1f} s",
+        "Longest stall in a swap": f"{figures['swap_stall_ms']:.0f} ms",
+        "Workers lost": f"{figures['lost_workers']:.0f}",
+    }
+    print_table(list(columns), [list(columns.values())])
 
 
 if __name__ == "__main__":

@@ -18,8 +18,9 @@ import asyncio
 import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
-from benchmarks.support.report import spread, write_report
+from benchmarks.support.report import format_spread, print_table, spread, write_report
 from benchmarks.support.servers import plain_vllm, wait_for_checkpoints
 from benchmarks.support.streams import Client, Stream, decode_rate
 from segue.continuation.chunking import CHUNK_TOKENS
@@ -125,7 +126,7 @@ class Comparison:
         return batches
 
 
-async def measure(args: argparse.Namespace) -> dict[str, object]:
+async def measure(args: argparse.Namespace) -> dict[str, Any]:
     chosen = {name: str(getattr(args, name)) for name in ("threads", "dtype", "kv_cache_bytes")}
     context = max(args.history_tokens, args.output_tokens) + 2 * CHUNK_TOKENS
     settings = vllm_settings(args.vllm_args) | chosen | {"max_context": str(context)}
@@ -145,6 +146,21 @@ async def measure(args: argparse.Namespace) -> dict[str, object]:
         }
 
 
+def show(results: dict[str, Any]) -> None:
+    """Print the table of docs/benchmarks.md."""
+    rows = []
+    for streams, rates in results["tokens_per_s"].items():
+        decode = rates["decode"]
+        speeds = [format_spread(decode[server], 1) for server in ("segue", "plain")]
+        rows.append([f"Decode, {streams} at a time, tokens/s", *speeds, format_spread(decode["segue_over_plain"], 2)])
+    for key, source in {"restart_with_ssd": "SSD", "restart_without_ssd": "local MinIO"}.items():
+        ttft = results[key]["ttft_ms"]
+        times = [format_spread(ttft[server]) for server in ("segue", "plain")]
+        ratio = f"{format_spread(ttft['plain_over_segue'])} times sooner"
+        rows.append([f"TTFT after a restart, from {source}, ms", *times, ratio])
+    print_table(["", "Segue", "`vllm serve`", "Ratio within a round"], rows)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default=DEMO_MODEL)
@@ -158,7 +174,9 @@ def main() -> None:
     parser.add_argument("--kv-cache-bytes", default="1GiB")
     parser.add_argument("--vllm-args", default="", help="further engine arguments for both servers")
     args = parser.parse_args()
-    write_report("vllm_engine", vars(args) | asyncio.run(measure(args)))
+    results = asyncio.run(measure(args))
+    write_report("vllm_engine", vars(args) | results)
+    show(results)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""Summarize measurements and save them with the commit and the machine that produced them."""
+"""Summarize measurements and save them with the commit, date, machine and command that produced them.
+
+A report goes to `reports/`, which Git ignores. To publish it, copy it to `benchmarks/reports/` (docs/benchmarks.md).
+"""
 
 from __future__ import annotations
 
@@ -6,11 +9,13 @@ import json
 import os
 import platform
 import re
+import shlex
 import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +23,11 @@ from tests.support.paths import REPO_ROOT
 
 REPORTS = REPO_ROOT / "reports"
 _START_S = time.monotonic()
+# A list of numbers or a `spread`, as `json.dumps` indents it.
+_NUMBERS = re.compile(r'[\[{]\n(?: +(?:"(?:median|min|max)": )?[-+.\de]+,?\n)+ *[\]}]')
+
+_earlier_commands: list[str] = []
+"""The commands behind the results that `earlier_systems` has kept."""
 
 
 def spread(samples: Iterable[float]) -> dict[str, float]:
@@ -27,6 +37,20 @@ def spread(samples: Iterable[float]) -> dict[str, float]:
     return {name: float(f"{value:.4g}") for name, value in summary.items()}
 
 
+def format_spread(values: Mapping[str, float], digits: int = 0) -> str:
+    """Format a `spread` as the median and its range, or as one number if the range rounds to nothing."""
+    median, low, high = (f"{values[part]:,.{digits}f}" for part in ("median", "min", "max"))
+    return median if low == high else f"{median} ({low}\N{EN DASH}{high})"
+
+
+def print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    """Print a Markdown table, which can be pasted into docs/benchmarks.md."""
+    print(f"\n| {' | '.join(header)} |")
+    print("|---" * len(header) + "|")
+    for row in rows:
+        print(f"| {' | '.join(row)} |")
+
+
 def write_report(name: str, results: Mapping[str, object]) -> None:
     """Print `results` and save them as `reports/<name>.json`."""
     print(save_report(name, results))
@@ -34,7 +58,15 @@ def write_report(name: str, results: Mapping[str, object]) -> None:
 
 def save_report(name: str, results: Mapping[str, object]) -> str:
     """Replace `reports/<name>.json` atomically, and return its text."""
-    text = json.dumps({"benchmark": name, "commit": commit(), "machine": machine(), "results": results}, indent=2)
+    report = {
+        "benchmark": name,
+        "commit": commit(),
+        "date": datetime.now(UTC).date().isoformat(),
+        "machine": machine(),
+        "commands": [*_earlier_commands, _command(name)],
+        "results": results,
+    }
+    text = _NUMBERS.sub(lambda numbers: json.dumps(json.loads(numbers[0])), json.dumps(report, indent=2))
     REPORTS.mkdir(exist_ok=True)
     partial = REPORTS / f"{name}.partial"
     partial.write_text(text + "\n")
@@ -43,15 +75,17 @@ def save_report(name: str, results: Mapping[str, object]) -> str:
 
 
 def earlier_systems(name: str, settings: Mapping[str, object], key: str = "systems") -> dict[str, Any]:
-    """Return the results under `key` in the saved report, if it has this machine and the same `settings`."""
+    """Return the results under `key` in the saved report, if it has this commit, machine and `settings`."""
     path = REPORTS / f"{name}.json"
     if not path.exists():
         return {}
     report = json.loads(path.read_text())
-    if report["machine"] == machine() and report["results"].get("settings") == settings:
+    same_origin = report["commit"] == commit() and report["machine"] == machine()
+    if same_origin and report["results"].get("settings") == settings:
+        _earlier_commands[:] = report.get("commands", [])
         systems: dict[str, Any] = report["results"][key]
         return systems
-    progress(f"{path} has other settings, so it is kept as {name}.previous.json")
+    progress(f"{path} has another commit, machine or settings, so it is kept as {name}.previous.json")
     path.replace(path.with_suffix(".previous.json"))
     return {}
 
@@ -72,3 +106,10 @@ def machine() -> str:
 def commit() -> str:
     command = ["git", "describe", "--always", "--dirty"]
     return subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True).stdout.strip() or "unknown"
+
+
+def _command(name: str) -> str:
+    """Return the command that repeats this run. A file keeps only its name, because reports are published."""
+    arguments = [re.sub(r"(^|=)/.*/", r"\1", argument) for argument in sys.argv[1:]]
+    command = f"make bench NAME={name}"
+    return f"{command} ARGS={shlex.quote(shlex.join(arguments))}" if arguments else command
