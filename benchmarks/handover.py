@@ -15,7 +15,10 @@ on the CPU, with a 135M model and one stream of 1,500 tokens.
 
 A gap is given as a multiple of the stream's median gap before the fault. Recomputed tokens are the tokens that the
 survivors' engines prefill after the fault, as a percentage of the lost worker's prompts. The report keeps the earlier
-results of the scenarios that a call does not run.
+results of the scenarios that a call does not run, if they are from the same commit.
+
+The scenarios of the README's chart also record their tokens over time. Once the report has all of them, the benchmark
+draws `reports/handover.png` from it.
 """
 
 from __future__ import annotations
@@ -26,15 +29,16 @@ import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import httpx2
 
+from benchmarks.support.drain_chart import CHART_SCENARIOS, draw_drain_chart
 from benchmarks.support.gpu_speed.cluster import TOKEN_IDS, gpu_speed_spec, run_disposable_cluster
 from benchmarks.support.losses import AgentsRun, Fault, Run, Scenario, StreamsRun
-from benchmarks.support.report import earlier_systems, progress, save_report, spread
+from benchmarks.support.report import earlier_systems, format_spread, progress, save_report, spread
 from benchmarks.support.servers import log_file
 from benchmarks.support.streams import http_client
 from segue_cli.embedded.cluster import ClusterSpec
@@ -89,9 +93,17 @@ _VLLM_SETTINGS = {"kv_cache_bytes": "224MiB", "ram_bytes": "400MiB", "max_contex
 _VLLM_TOKEN_IDS = range(1_000, 9_000)
 
 
+@dataclass(frozen=True)
+class Outcome:
+    """The figures of one run, and its timeline if it recorded one."""
+
+    figures: Mapping[str, float]
+    timeline: Mapping[str, Any] | None
+
+
 async def start_run(name: str, number: int, http: httpx2.AsyncClient, stack: AsyncExitStack) -> Run:
     """Start and prepare a cluster, which lasts as long as `stack`."""
-    scenario = SCENARIOS[name]
+    scenario = replace(SCENARIOS[name], timeline=name in CHART_SCENARIOS)
     state = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="segue-bench-", dir=_STATE_FOLDER)))
     sink = stack.enter_context(log_file(f"handover-{name}-{number}"))
     settings = {"shutdown_grace_s": str(scenario.grace_s)}
@@ -116,17 +128,17 @@ async def start_run(name: str, number: int, http: httpx2.AsyncClient, stack: Asy
     return run
 
 
-async def measure_batch(batch: Sequence[tuple[str, int]], *, details: bool) -> list[dict[str, float] | BaseException]:
-    """Return the figures or the error of each run. None is measured while another cluster starts or stops."""
+async def measure_batch(batch: Sequence[tuple[str, int]], *, details: bool) -> list[Outcome | BaseException]:
+    """Return the outcome or the error of each run. None is measured while another cluster starts or stops."""
 
-    async def measure(name: str, number: int, run: Run | BaseException) -> dict[str, float]:
+    async def measure(name: str, number: int, run: Run | BaseException) -> Outcome:
         if isinstance(run, BaseException):
             raise run
         figures = await run.measure()
         progress(f"{name} {number}: " + ", ".join(f"{key} {value:.3g}" for key, value in figures.items() if value))
         for line in run.details() if details else ():
             progress(f"    {line}")
-        return figures
+        return Outcome(figures, run.timeline)
 
     async with http_client() as http, AsyncExitStack() as stack:
         starts = [start_run(name, number, http, stack) for name, number in batch]
@@ -146,8 +158,14 @@ def batches(names: Sequence[str], runs: int, parallel: int) -> Iterator[list[tup
             yield pending[start : start + size]
 
 
-def summarize(runs: Sequence[Mapping[str, float]]) -> dict[str, Any]:
-    return {"runs": len(runs), **{key: spread(run[key] for run in runs) for key in runs[0]}}
+def summarize(runs: Sequence[Outcome]) -> dict[str, Any]:
+    """Return each figure's median and range, and the timeline of the run with the median gap."""
+    summary: dict[str, Any] = {"runs": len(runs)}
+    summary |= {key: spread(run.figures[key] for run in runs) for key in runs[0].figures}
+    if runs[0].timeline:
+        by_gap = sorted(runs, key=lambda run: run.figures["moved_gap_s"])
+        summary["timeline"] = by_gap[len(runs) // 2].timeline
+    return summary
 
 
 def table(results: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
@@ -156,8 +174,7 @@ def table(results: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
     def cell(name: str, key: str, digits: int, divisor: float = 1.0) -> str:
         if key not in results[name]:
             return ""
-        median, low, high = (f"{results[name][key][part] / divisor:.{digits}f}" for part in ("median", "min", "max"))
-        return median if low == high else f"{median} ({low}\N{EN DASH}{high})"
+        return format_spread({part: value / divisor for part, value in results[name][key].items()}, digits)
 
     def ratio(name: str) -> str:
         reference = REFERENCES.get(name, "")
@@ -187,7 +204,7 @@ def main() -> None:
     parser.add_argument("--details", action="store_true", help="show each stream's longest gaps and each agent's turns")
     args = parser.parse_args()
     results = earlier_systems("handover", {}, key="scenarios")
-    runs: dict[str, list[dict[str, float]]] = {}
+    runs: dict[str, list[Outcome]] = {}
     failures = 0
     for batch in batches(args.scenarios, args.runs, args.parallel):
         for (name, number), outcome in zip(batch, asyncio.run(measure_batch(batch, details=args.details)), strict=True):
@@ -199,6 +216,8 @@ def main() -> None:
                 results[name] = summarize(runs[name])
         save_report("handover", {"settings": {}, "scenarios": results})
     print("\n".join(table(results)))
+    if results.keys() >= set(CHART_SCENARIOS):
+        draw_drain_chart(results)
     if failures:
         sys.exit(f"{failures} runs failed, and the table leaves them out")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import bisect
 import enum
 import itertools
 import math
@@ -42,6 +43,11 @@ MAX_IDLE_S = 15.0
 """The longest time between two turns of an agent. The shortest is a third of this."""
 AGENTS_WATCH_S = 45.0
 """Agents are watched for this long after the fault, or until each has had a turn on another worker."""
+TIMELINE_BEFORE_S = 4.0
+"""A timeline begins this long before the fault."""
+TIMELINE_AFTER_S = 28.0
+"""A timeline ends this long after the fault, which outlasts a drain's grace period."""
+TIMELINE_STEP_S = 0.1
 
 _TIMEOUT_S = 300.0
 _LOOKUP_S = 20.0
@@ -72,6 +78,7 @@ class Scenario:
         grace_s: The length of a drain.
         restores: Whether the workers store and restore KV cache.
         backlog: Whether the fault directly follows the prefills, without a wait for their uploads.
+        timeline: Whether to watch the streams for longer, and record their tokens over time.
     """
 
     fault: Fault
@@ -83,6 +90,7 @@ class Scenario:
     grace_s: float = 25.0
     restores: bool = True
     backlog: bool = False
+    timeline: bool = False
 
 
 @dataclass
@@ -101,6 +109,9 @@ class Conversation:
 
 class Run(ABC):
     """Call `prepare` and then `measure`. All times are by `time.perf_counter`.
+
+    Attributes:
+        timeline: After `measure`, the result of `_record_timeline` if the scenario asks for one.
 
     Args:
         scenario: What to do.
@@ -124,6 +135,7 @@ class Run(ABC):
         self._clients: list[asyncio.Task[None]] = []
         self._fault_s = 0.0
         self._end_s = 0.0
+        self.timeline: dict[str, Any] | None = None
 
     async def prepare(self) -> None:
         """Do the work that takes much CPU time, and that would disturb another run's measurement."""
@@ -138,8 +150,11 @@ class Run(ABC):
         if self._scenario.backlog:
             await self._prefill()
         self._clients = [asyncio.create_task(client) for client in self._create_clients()]
+        worker_exit = asyncio.create_task(self._wait_for_exit())
         try:
             await self._wait_for_baseline()
+            if self._scenario.timeline:
+                await asyncio.sleep(TIMELINE_BEFORE_S)
             pending = (await describe(self._lost.target)).checkpoints_pending
             before = await read_counts(self._client.http, self._survivors)
             cpu_before_s = self._cpu_s()
@@ -148,10 +163,13 @@ class Run(ABC):
             self._end_s = time.perf_counter()
             cpu_s = self._cpu_s() - cpu_before_s
             counts = await read_counts(self._client.http, self._survivors)
+            if self._scenario.timeline:
+                self.timeline = await self._record_timeline(await worker_exit)
         finally:
-            for task in self._clients:
+            tasks = [*self._clients, worker_exit]
+            for task in tasks:
                 task.cancel()
-            await asyncio.wait(self._clients)
+            await asyncio.wait(tasks)
         counts.subtract(before)
         figures = self._figures(counts["prefilled_tokens"]) | _restored_shares(counts)
         watched_s = self._end_s - self._fault_s
@@ -211,6 +229,35 @@ class Run(ABC):
         else:
             signal_trees([self._lost.child], fault.value)
         self._fault_s = time.perf_counter()
+
+    async def _wait_for_exit(self) -> float:
+        """Return the time at which the lost worker's process ended."""
+        await self._lost.child.wait_ended(_TIMEOUT_S)
+        return time.perf_counter()
+
+    async def _record_timeline(self, exit_s: float) -> dict[str, Any]:
+        """Let the streams run until the timeline's end, and sample those of the lost worker.
+
+        Returns:
+            `tokens` has a list for each prompt length. It counts the tokens that the client has received since
+            `start_s`, every `step_s`. `exit_s` is the end of the worker's process. Times are seconds since the fault.
+        """
+        start_s = self._fault_s - TIMELINE_BEFORE_S
+        end_s = self._fault_s + TIMELINE_AFTER_S
+        await self._until("the timeline has ended", lambda: time.perf_counter() > end_s)
+        steps = round((end_s - start_s) / TIMELINE_STEP_S)
+        tokens = {}
+        for conversation in self._conversations:
+            if conversation.home is self._lost:
+                arrivals_s = conversation.answers[0].arrivals_s
+                totals = [bisect.bisect(arrivals_s, start_s + step * TIMELINE_STEP_S) for step in range(steps + 1)]
+                tokens[str(len(conversation.tokens))] = [total - totals[0] for total in totals]
+        return {
+            "start_s": -TIMELINE_BEFORE_S,
+            "step_s": TIMELINE_STEP_S,
+            "exit_s": round(exit_s - self._fault_s, 2),
+            "tokens": tokens,
+        }
 
     def _cpu_s(self) -> float:
         """Return the CPU time of the cluster's processes, without the lost worker's."""
