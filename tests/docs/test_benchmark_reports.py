@@ -1,0 +1,44 @@
+"""The benchmarks' page says where its figures come from, and agrees with the raw reports."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import REPO_ROOT
+
+PAGE = (REPO_ROOT / "docs/benchmarks.md").read_text()
+REPORTS = sorted(REPO_ROOT.glob("benchmarks/reports/*.json"))
+MAX_REPORT_BYTES = 60_000
+
+MEASURED = re.compile(r"[Mm]easured at commit `(\w+)` \(\[raw report\]\(\.\./benchmarks/reports/([\w.-]+)\)\)")
+PUBLISHED = re.compile(r"[Pp]ublished at commits? `\w+`.* not kept")
+
+each_report = pytest.mark.parametrize("path", REPORTS, ids=lambda path: path.name)
+
+
+@each_report
+def test_a_report_is_linked_with_its_commit(path: Path) -> None:
+    stated_commits = [commit for commit, name in MEASURED.findall(PAGE) if name == path.name]
+    assert set(stated_commits) == {json.loads(path.read_text())["commit"]}
+    assert len(stated_commits) == PAGE.count(f"reports/{path.name})"), "a link to it states no commit"
+
+
+@each_report
+def test_a_report_is_small_and_names_a_clean_commit_but_no_local_path(path: Path) -> None:
+    text = path.read_text()
+    report = json.loads(text)
+    assert re.fullmatch(r"[0-9a-f]{7,40}", report["commit"])
+    assert report["date"]
+    assert report["machine"]
+    assert path.stat().st_size <= MAX_REPORT_BYTES
+    assert re.findall(r"(?<![\w/])/(?:home|root|tmp|work|dev|Users)/\S*", text) == []
+
+
+def test_every_section_with_a_table_states_its_commit() -> None:
+    _overview, *sections = re.split(r"^##+ ", PAGE, flags=re.MULTILINE)
+    with_tables = [section for section in sections if "\n|---" in section]
+    assert with_tables
+    without_commit = [section for section in with_tables if not (MEASURED.search(section) or PUBLISHED.search(section))]
+    assert [section.partition("\n")[0] for section in without_commit] == []
