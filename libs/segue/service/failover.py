@@ -157,6 +157,7 @@ class _Watch:
     def __init__(self, call: Any) -> None:
         self._call = call
         self._interrupted = False
+        self._write: asyncio.Future[None] | None = None  # The latest write.
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._call, name)
@@ -164,6 +165,9 @@ class _Watch:
     def interrupt(self) -> None:
         self._interrupted = True
         self._call.cancel()
+        # A write waits until the call has a connection. Cancelling the call never ends that wait (grpcio 1.86).
+        if self._write is not None:
+            self._write.cancel()
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         with self._reporting_interruption():
@@ -175,8 +179,9 @@ class _Watch:
             return await self._call.read()
 
     async def write(self, request: Any) -> None:
+        self._write = asyncio.ensure_future(self._call.write(request))
         with self._reporting_interruption():
-            await self._call.write(request)
+            await self._write
 
     @contextmanager
     def _reporting_interruption(self) -> Iterator[None]:

@@ -226,3 +226,32 @@ async def test_a_command_chooses_a_working_catalog_before_its_first_call(monkeyp
         async with open_catalog_channel(f"127.0.0.1:1, {listed(replicas)}", Transport()) as channel:
             await channel.choose_server()
             assert await answering(channel) == 1
+
+
+async def test_a_watch_that_is_still_connecting_is_interrupted_in_its_first_write() -> None:
+    """A restarting etcd accepts connections before it answers on them, and its watches begin with a write."""
+    async with two_replicas() as (starting, working):
+        starting.proxy.blackhole()
+        targets = iter([starting.proxy.address, working.proxy.address])
+        opened: list[grpc.aio.Channel] = []
+        may_probe = asyncio.Event()
+
+        def connect(_name: str) -> grpc.aio.Channel:
+            # This option is the timeout of a connection attempt, which must not end the write instead.
+            opened.append(grpc.aio.insecure_channel(next(targets), [("grpc.min_reconnect_backoff_ms", 3_600_000)]))
+            return opened[-1]
+
+        async def is_second(candidate: grpc.aio.Channel) -> bool:
+            await may_probe.wait()
+            return candidate is not opened[0]
+
+        channel = FailoverChannel("name", connect, is_second, probe_timeout_s=TIMEOUT_S, backoff=NO_DELAY)
+        async with channel:
+            watch = channel.stream_stream("/etcdserverpb.Watch/Watch")()
+            write = asyncio.create_task(watch.write(b""))
+            await until(lambda: starting.proxy.accepted == 1)
+            assert not write.done()
+
+            may_probe.set()
+            with pytest.raises(grpc.aio.AioRpcError, match="moved to another server"):
+                await write
