@@ -10,7 +10,7 @@ import pytest
 
 from segue_cli.demo.api_client import BackgroundStream, Served
 from segue_cli.demo.crash import stream_through_crash
-from segue_cli.demo.report import Report
+from segue_cli.demo.report import Case, Report
 
 
 class StepResult(NamedTuple):
@@ -41,7 +41,7 @@ async def run_step(*streams: BackgroundStream, safe_to_kill: bool = True) -> Ste
     cluster = Mock(children=(), workers_start_sequentially=False, etcd_server=Mock(safe_to_kill=safe_to_kill))
     api = Mock(respond_in_background=AsyncMock(side_effect=streams))
     report = Report(page_size=16)
-    report.add_turn("earlier", Mock(tokens_per_s=100.0))
+    report.add_turn(Case.COLD, "earlier", Mock(tokens_per_s=100.0))
     lines: list[str] = []
     await stream_through_crash(cluster, api, report, lines.append)
     lengths = [call.args[1] for call in api.respond_in_background.await_args_list]

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.support import SEGUE
+from tests.services.worker.engines.native.gemma_gguf import write_trained_gemma
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS
 from tests.support.engines import DEVICE, VLLM_PYTHON, vllm_settings
 from tests.support.processes import run_command
@@ -18,6 +19,27 @@ def assert_survived_the_crash(report: dict[str, Any]) -> None:
     turn = report["turns"][-1]
     assert turn["name"] == "kill -9 of everything" and turn["exact"]
     assert 0 < turn["attempt_details"][0]["resumed_at"] < turn["generated_tokens"]
+
+
+def assert_cases_and_quantities(report: dict[str, Any]) -> None:
+    """Assert that a run on a real model has the controller design's six cases, and its seven quantities."""
+    measured = [turn for turn in report["turns"] if turn["usage"]]
+    cases = {"cold", "SSD", "resident prefix", "partial prefix", "cancellation", "worker restart"}
+    assert {turn["case"] for turn in measured} == cases
+    assert all(turn["exact"] and turn["ttft_ms"] > 0 for turn in report["turns"])
+    assert any(turn["mean_itl_ms"] > 0 for turn in measured)
+    assert any(turn["recomputed_tokens"] > 0 for turn in measured)
+    assert {tier for turn in measured for tier in turn["restored_by_tier"]} >= {"ssd", "object"}
+
+    usages = [turn["usage"] for turn in measured]
+    assert all(min(usage["occupied_pages"].values()) > 0 for usage in usages)
+    assert usages[0]["written_bytes"].keys() == {"ram", "ssd", "object"}
+    assert 0 < usages[0]["overlapped_chunks"] <= usages[0]["durable_chunks"]
+    assert eviction_reasons(report)
+
+
+def eviction_reasons(report: dict[str, Any]) -> set[str]:
+    return {reason for turn in report["turns"] if turn["usage"] for reason in turn["usage"]["evicted_pages"]}
 
 
 @pytest.mark.slow
@@ -35,6 +57,23 @@ async def test_demo_passes(tmp_path: Path, soak: bool) -> None:
     assert killed == {"etcd", "s3", "catalog", "router", "worker-0", "worker-1", "ingress"}
     assert "0 missing, 0 repeated" in result.stderr
     assert (tmp_path / f"{name}.png").stat().st_size > 0
+    assert "retry after a cancel" in result.stderr and "occupied pages" in result.stderr
+    if soak:
+        assert_cases_and_quantities(report)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.timeout(2_400)
+async def test_demo_passes_on_a_trained_gemma(tmp_path: Path) -> None:
+    flags = ["--model", str(write_trained_gemma(tmp_path)), "--device", "cpu", "--report", str(tmp_path)]
+    result = await run_command([*SEGUE, "demo", *flags], timeout_s=1_800)
+    print(result.output)
+    assert result.code == 0
+    report = json.loads((tmp_path / "demo.json").read_text())
+    assert_cases_and_quantities(report)
+    assert eviction_reasons(report) >= {"capacity", "window"}
+    assert_survived_the_crash(report)
 
 
 @pytest.mark.vllm
@@ -50,5 +89,7 @@ async def test_demo_passes_on_vllm(tmp_path: Path) -> None:
     assert result.code == 0
     report = json.loads((tmp_path / "demo-vllm.json").read_text())
     assert {turn["tier"] for turn in report["turns"]} == {"none", "gpu", "ssd", "object"}
+    assert_cases_and_quantities(report)
+    assert eviction_reasons(report) == {"unknown"}
     assert_survived_the_crash(report)
     assert "starting vLLM" in (tmp_path / "demo-vllm.log").read_text()

@@ -2,5 +2,6 @@
 
 `command` starts a temporary cluster and runs `scenario` on it, or `echo` if no model is wanted. The scenarios send
 requests through `api_client`, inspect and disturb the cluster through `admin_client`, and fill in a `report`.
-Both scenarios include the step in `crash`, which kills the whole cluster.
+`worker_metrics` measures each request's effect on its worker, and `tables` prints the report. Both scenarios include
+the case in `cancellation`, and the step in `crash`, which kills the whole cluster.
 """

@@ -122,6 +122,11 @@ class Answer:
         )
 
     @property
+    def mean_itl_ms(self) -> float:
+        """The mean inter-token latency, or 0 if the whole answer arrived in one delta."""
+        return 1e3 / self.tokens_per_s if self.tokens_per_s else 0.0
+
+    @property
     def all_tokens(self) -> list[int]:
         """The prompt followed by the output."""
         return self.served.prompt_token_ids + self.served.token_ids

@@ -19,9 +19,11 @@ from typing import TextIO
 
 import grpc.aio
 import httpx2
+from rich.console import Console
 
 from segue.service.machine import usable_cores
 from segue_cli.connection import EXIT_INTERRUPTED, console
+from segue_cli.demo import tables
 from segue_cli.demo.admin_client import AdminClient
 from segue_cli.demo.api_client import ApiClient, StreamBrokenError
 from segue_cli.demo.echo import ECHO_WORKER_SETTINGS, run_echo_scenario
@@ -93,7 +95,8 @@ def run(spec: ClusterSpec, report_dir: Path) -> int:
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
 
-    report.print(console)
+    # For a pipe or a file, rich would assume 80 columns.
+    tables.print_report(report, console if console.is_terminal else Console(stderr=True, width=tables.WIDTH))
     report.plot(stem.with_suffix(".png"))
     document = {
         "version": metadata.version("segue"),

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 
 from segue_cli.demo.api_client import ApiClient, BackgroundStream
-from segue_cli.demo.report import Narrator, Report, Turn
+from segue_cli.demo.report import Case, Narrator, Report, Turn
 from segue_cli.embedded.cluster import Cluster
 
 QUESTION = "Tell a long story about a lighthouse keeper whose clock runs backwards."
@@ -54,7 +54,7 @@ async def stream_through_crash(cluster: Cluster, api: ApiClient, report: Report,
     if not _was_interrupted(stream):
         return None
 
-    turn = report.add_turn(_NAME, stream.answer)
+    turn = report.add_turn(Case.FAILOVER, _NAME, stream.answer)
     _check_events(report, turn, stream, tokens)
     names = ", ".join(child.spec.name for child in cluster.children)
     narrate(f"      killed {names}")

@@ -10,14 +10,17 @@ without stopping at a failed one. An answer's `served` is the server's account o
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import httpx2
 
 from segue_cli.demo.admin_client import AdminClient, read_metric
 from segue_cli.demo.api_client import Answer, ApiClient
+from segue_cli.demo.cancellation import cancel_and_repeat
 from segue_cli.demo.crash import QUESTION, stream_through_crash
-from segue_cli.demo.report import Narrator, Report, Turn
+from segue_cli.demo.report import Case, Narrator, Report, Turn
 from segue_cli.demo.scenario import demo_text, stream_through_kill
+from segue_cli.demo.worker_metrics import measure
 from segue_cli.embedded.cluster import Cluster
 
 ECHO_WORKER_SETTINGS = {"max_requests": "4", "echo_decode_ms": "25"}
@@ -37,20 +40,27 @@ async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient
     report = Report(await admin.page_size())
     prompt = (await api.tokenize(demo_text()))[:_PROMPT_TOKENS]
     workers = sorted(cluster.workers)
+    handles = list(cluster.workers.values())
 
-    narrate("[1/5] asking the router to rank the workers")
+    narrate("[1/6] asking the router to rank the workers")
     plan = await admin.explain(prompt)
     ranked = sorted({candidate.worker for candidate in plan.ranked})
     report.check("the router ranks every worker", ranked == workers, ranked)
 
-    narrate("[2/5] sending a cold prompt and its continuation")
-    first = report.add_turn("first turn", await api.complete(prompt, _REPLY_TOKENS))
+    narrate("[2/6] sending a cold prompt and its continuation")
+    answer, usage = await measure(handles, partial(api.complete, prompt, _REPLY_TOKENS))
+    first = report.add_turn(Case.COLD, "first turn", answer, usage=usage)
+    report.check_cold(first)
     continuation = first.answer.all_tokens + prompt[:_FOLLOW_UP_TOKENS]
     await admin.wait_until_resident(continuation)
-    second = report.add_turn("second turn", await api.complete(continuation, _REPLY_TOKENS), previous=first)
+    answer, usage = await measure(handles, partial(api.complete, continuation, _REPLY_TOKENS))
+    second = report.add_turn(Case.RESIDENT_PREFIX, "second turn", answer, len(first.answer.processed), usage)
     report.check_reuse(second, "gpu")
 
-    narrate(f"[3/5] sending {_BURST_REQUESTS} requests at once, more than the workers accept")
+    narrate("[3/6] cancelling a request, and sending its prompt again")
+    await cancel_and_repeat(api, admin, report, handles, prompt[::-1])
+
+    narrate(f"[4/6] sending {_BURST_REQUESTS} requests at once, more than the workers accept")
     declines_before = await _count_declines(cluster)
     burst_prompts = [prompt[: _SHORTEST_BURST_PROMPT_TOKENS + index] for index in range(_BURST_REQUESTS)]
     answers = await asyncio.gather(*(api.complete(burst_prompt, _REPLY_TOKENS) for burst_prompt in burst_prompts))
@@ -61,12 +71,12 @@ async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient
     report.check("burst: every worker is used", used == workers, used)
     report.check("burst: every request completes", completed == _BURST_REQUESTS, completed)
 
-    narrate("[4/5] kill -9 of a worker in the middle of a stream")
+    narrate("[5/6] kill -9 of a worker in the middle of a stream")
     resumed = await stream_through_kill(api, admin, report, prompt)
     undisturbed_answer = await api.complete(prompt, len(resumed.served.token_ids))
     _check_exactness(report, resumed, undisturbed_answer)
 
-    narrate("[5/5] kill -9 of every process in the middle of a background response")
+    narrate("[6/6] kill -9 of every process in the middle of a background response")
     turn = await stream_through_crash(cluster, api, report, narrate)
     if turn:
         undisturbed = await api.respond_in_background(QUESTION, len(turn.served.token_ids))

@@ -1,6 +1,7 @@
-"""Collect the demo's requests and checks, and present them as a table, a JSON document and a chart.
+"""Collect the demo's requests and checks, and present them as a JSON document and a chart.
 
-The scenarios of `segue demo` fill in a `Report` as they run, and `command` prints and saves it at the end.
+The scenarios of `segue demo` fill in a `Report` as they run, and `command` saves it at the end. `tables`
+prints it.
 
 An `Answer` has a response's text, and the latencies that the client measured. Its `served` is the server's account: the
 workers, the token counts, and the tier of the cached prefix, which is `none` after a full prefill.
@@ -10,20 +11,29 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
+from enum import StrEnum
 from pathlib import Path
 
-from rich.box import SIMPLE_HEAD
-from rich.console import Console
-from rich.table import Table
-
 from segue_cli.demo.api_client import Answer, Served
+from segue_cli.demo.worker_metrics import WorkerUsage
 from segue_cli.output import tier_label
 
 Narrator = Callable[[str], None]
 """Shows the user one line about the current step."""
 
-_EXACT_LABELS = {True: "yes", False: "NO", None: "–"}
 _TIER_COLORS = {"none": "#b0413e", "gpu": "#2f6f4f", "ssd": "#3a6ea5", "object": "#7a5ea8"}
+
+
+class Case(StrEnum):
+    """What a request demonstrates. The first six are the cases of the controller design (docs/design.md)."""
+
+    COLD = "cold"
+    SSD = "SSD"
+    RESIDENT_PREFIX = "resident prefix"
+    PARTIAL_PREFIX = "partial prefix"
+    CANCELLATION = "cancellation"
+    WORKER_RESTART = "worker restart"
+    FAILOVER = "failover"
 
 
 @dataclass
@@ -31,16 +41,20 @@ class Turn:
     """One request of the demo. Most are turns of a conversation.
 
     Attributes:
+        case: What it demonstrates.
         name: The label of its table row.
         answer: The response and its latencies.
         history_tokens: Length of the prompt prefix that earlier turns have already processed.
+        usage: Its effect on the worker, or None if that was not measured.
         exact: Whether the output has the expected tokens, or None if that was not checked.
-        note: Further results, which are printed below the table. Only the last row has any.
+        note: Further results, which are printed below the first table.
     """
 
+    case: Case
     name: str
     answer: Answer
     history_tokens: int
+    usage: WorkerUsage | None = None
     exact: bool | None = None
     note: str = ""
 
@@ -53,16 +67,36 @@ class Turn:
         """The tiers that supplied the cached prefix, under their API names. A restore can draw on several."""
         return list(self.served.restored_by_tier) or [self.served.tier]
 
+    @property
+    def reused_tokens(self) -> int:
+        """The prompt tokens that came from any tier."""
+        return self.served.prompt_tokens - self.served.computed_tokens
+
+    @property
+    def recomputed_tokens(self) -> int:
+        """The tokens that were prefilled although a worker had computed their KV cache before.
+
+        If the history has 1,791 tokens and 1,776 are reused, these are 15. An attempt that resumes an answer adds all
+        that it prefills, apart from the last delivered token, which no worker has fed to the model yet.
+        """
+        in_history = max(0, self.history_tokens - self.reused_tokens)
+        resumed = [attempt for attempt in self.served.attempt_details if attempt.resumed_at]
+        return in_history + sum(attempt.computed_tokens - 1 for attempt in resumed)
+
     def to_json(self) -> dict[str, object]:
         return {
+            "case": self.case,
             "name": self.name,
             "history_tokens": self.history_tokens,
             "generated_tokens": len(self.served.token_ids),
+            "recomputed_tokens": self.recomputed_tokens,
             "ttft_ms": round(self.answer.ttft_ms, 1),
+            "mean_itl_ms": round(self.answer.mean_itl_ms, 1),
             "max_gap_ms": round(self.answer.max_gap_ms, 1),
             "tokens_per_s": round(self.answer.tokens_per_s, 1),
             "exact": self.exact,
             "note": self.note,
+            "usage": asdict(self.usage) if self.usage else None,
             **self.served.model_dump(exclude={"prompt_token_ids", "token_ids"}),
         }
 
@@ -88,16 +122,21 @@ class Report:
     def ok(self) -> bool:
         return bool(self.checks) and all(check.passed for check in self.checks)
 
-    def add_turn(self, name: str, answer: Answer, previous: Turn | None = None) -> Turn:
-        """Record a request. `previous` is the turn that it continues."""
-        history_tokens = len(previous.answer.processed) if previous else 0
-        turn = Turn(name, answer, history_tokens)
+    def add_turn(
+        self, case: Case, name: str, answer: Answer, history_tokens: int = 0, usage: WorkerUsage | None = None
+    ) -> Turn:
+        """Record a request. `Turn` describes the arguments."""
+        turn = Turn(case, name, answer, history_tokens, usage)
         self.turns.append(turn)
         return turn
 
     def check(self, expectation: str, passed: bool, observed: object) -> None:
         """Record a check. A failure does not stop the demo."""
         self.checks.append(Check(expectation, passed, observed))
+
+    def check_cold(self, turn: Turn) -> None:
+        """Check that a turn found nothing in any tier."""
+        self.check(f"{turn.name}: nothing is cached", turn.reused_tokens == 0, turn.reused_tokens)
 
     def check_reuse(self, turn: Turn, *tiers: str) -> None:
         """Check that a turn took its history only from these tiers, and recomputed at most one page of it."""
@@ -116,33 +155,6 @@ class Report:
             "turns": [turn.to_json() for turn in self.turns],
             "checks": [asdict(check) for check in self.checks],
         }
-
-    def print(self, console: Console) -> None:
-        """Print a table of the turns that fits 80 columns, followed by any failed checks."""
-        table = Table(box=SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
-        for heading in ("request", "worker", "KV cache\nfrom"):
-            table.add_column(heading)
-        for heading in ("prompt\ntokens", "computed\ntokens", "TTFT\nms", "exact"):
-            table.add_column(heading, justify="right", no_wrap=True)
-        for turn in self.turns:
-            table.add_row(
-                turn.name,
-                " → ".join(worker.removeprefix("worker-") for worker in turn.served.workers),
-                "+".join(map(tier_label, turn.tiers)),
-                str(turn.served.prompt_tokens),
-                str(turn.served.computed_tokens),
-                f"{turn.answer.ttft_ms:.0f}",
-                _EXACT_LABELS[turn.exact],
-            )
-        console.print("", table)
-
-        for turn in self.turns:
-            if turn.note:
-                console.print(f"  {turn.note}", markup=False, highlight=False)
-        console.print()
-        for check in self.checks:
-            if not check.passed:
-                console.print(f"FAILED {check.expectation} (observed: {check.observed})", style="red", markup=False)
 
     def plot(self, path: Path) -> None:
         """Save a bar chart of each turn's time to first token."""

@@ -1,9 +1,10 @@
 """The demo's script, which runs on two workers with a real model and real stores.
 
-1. A long chat starts cold. Its second turn finds the KV cache in the same worker's device memory.
-2. That worker also processes three long documents.
+1. A long chat starts cold. Its second turn finds a resident prefix in the same worker's device memory.
+2. That worker also processes three long documents, a prompt that shares a partial prefix with one, and a cancellation.
 3. The worker is killed. The chat continues on the other worker, which restores it from the object store.
-4. The killed worker restarts. It continues the documents from its SSD, and the chat from SSD and object store.
+4. The killed worker restarts. It continues the documents from its SSD, and the chat from SSD and object store. Its
+   KV cache is now too small for all four, so it has to evict.
 5. A worker is killed in the middle of a stream, and the other worker finishes the stream.
 6. Every process is killed in the middle of a background response, and the client reconnects and reads the rest.
 7. Every generated token is compared with transformers.
@@ -19,15 +20,21 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
 from importlib.resources import files
 from pathlib import Path
 
 from segue import portability
+from segue.protocol.catalog_facts import Model
+from segue.protocol.wire.convert import from_proto
 from segue.service.machine import usable_cores
 from segue_cli.demo.admin_client import AdminClient, describe, drain
 from segue_cli.demo.api_client import ApiClient
+from segue_cli.demo.cancellation import cancel_and_repeat
 from segue_cli.demo.crash import stream_through_crash
-from segue_cli.demo.report import Narrator, Report, Turn
+from segue_cli.demo.report import Case, Narrator, Report, Turn
+from segue_cli.demo.worker_metrics import measure
 from segue_cli.embedded.cluster import Cluster, WorkerHandle
 from segue_cli.exactness import reference_model
 
@@ -36,6 +43,14 @@ _REPLY_TOKENS = 32
 # The tokens of KV cache that each document leaves: at, just after and just before a boundary between 256-token chunks.
 _DOCUMENT_TOKENS = {"A": 1_536, "B": 1_537, "C": 1_791}
 _FOLLOW_UP_TOKENS = 7
+# The partial prefix ends inside a document's fifth chunk. At least the four whole chunks before that must be reused.
+_SHARED_TOKENS = 1_100
+_SHARED_WHOLE_CHUNK_TOKENS = 1_024
+_CANCELLED_PROMPT_TOKENS = 300
+# The restarted worker's KV cache. The documents and the chat have about 6,500 tokens together.
+_SMALL_CACHE_TOKENS = 5_120
+# The eviction reasons that mean that a request needed the pages. vLLM gives no reason.
+_FULL_CACHE_REASONS = ("capacity", "pressure", "unknown")
 _STREAM_PROMPT_TOKENS = 700
 _STREAM_TOKENS = 96
 _KILL_AFTER_DELTAS = 24
@@ -68,10 +83,15 @@ class Scenario:
         self._narrate(f"[2/7] sending three long documents to {home.name}")
         async with self._drained(other):
             documents = {label: await self._send_document(label, home) for label in _DOCUMENT_TOKENS}
+            self._narrate("      sending a prompt that shares only its beginning with a document")
+            await self._send_partial_prefix(home, documents["C"])
+            self._narrate("      cancelling a request, and sending its prompt again")
+            prompt = await self._api.tokenize("Never mind the rest of this page.\n" + demo_text())
+            await cancel_and_repeat(self._api, self._admin, self._report, [home], prompt[:_CANCELLED_PROMPT_TOKENS])
 
         await self._continue_after_kill(home, other)
 
-        self._narrate(f"[4/7] {home.name} restarts and continues from its SSD")
+        self._narrate(f"[4/7] {home.name} restarts with a smaller KV cache, and continues from its SSD")
         await self._admin.wait_for_worker(home.name, newer_than=self._chat_turns[0].served.epoch)
         async with self._drained(other):
             await self._continue_from_ssd(home, documents)
@@ -92,14 +112,17 @@ class Scenario:
         text = demo_text() * 2
         chars_per_token = len(text) / len(await self._api.tokenize(text))
         story = text[: int(_CHAT_TOKENS * chars_per_token)].rpartition(" ")[0]  # End at a whole word.
-        first = await self._chat("chat, first turn", story + "\n\nWho was the old man?")
-        self._report.check(
-            f"{first.name}: nothing is cached", not first.served.cached_tokens, first.served.cached_tokens
-        )
+        workers = list(self._cluster.workers.values())
+        first = await self._chat(Case.COLD, "chat, first turn", story + "\n\nWho was the old man?", workers)
+        self._report.check_cold(first)
+        overlapped = first.usage.overlapped_chunks if first.usage else 0
+        self._report.check(f"{first.name}: chunks are saved during inference", overlapped > 0, overlapped)
         home = self._cluster.workers[first.served.worker]
 
         await self._admin.wait_until_resident(first.answer.processed)
-        second = await self._chat("chat, second turn", "And what was wrong with the clock?")
+        second = await self._chat(
+            Case.RESIDENT_PREFIX, "chat, second turn", "And what was wrong with the clock?", [home]
+        )
         self._report.check_reuse(second, "gpu")
         self._check_worker(second, home)
         return home
@@ -110,43 +133,58 @@ class Scenario:
         tokens = await self._api.tokenize(f"A copy of the book, for reader {length % 256}.\n" + demo_text() * 2)
         # The last output token is never fed to the model, so it adds no KV cache.
         prompt_tokens = length - (_REPLY_TOKENS - 1)
-        answer = await self._api.complete(tokens[:prompt_tokens], _REPLY_TOKENS)
+        turn = await self._complete(Case.COLD, f"document {label}", tokens[:prompt_tokens], home)
 
-        turn = self._report.add_turn(f"document {label}", answer)
-        processed = len(answer.processed)
+        processed = len(turn.answer.processed)
         self._report.check(f"{turn.name}: processes {length} tokens", processed == length, processed)
-        self._check_worker(turn, home)
-        await self._admin.wait_until_durable(answer.processed)
+        await self._admin.wait_until_durable(turn.answer.processed)
         return turn
+
+    async def _send_partial_prefix(self, home: WorkerHandle, document: Turn) -> None:
+        """Send the beginning of a cached document with another ending, as when a user edits an earlier message."""
+        ending = await self._tokenize_ending("and here a page has been torn out of the book, so")
+        prompt = document.served.prompt_token_ids[:_SHARED_TOKENS] + ending
+        turn = await self._complete(Case.PARTIAL_PREFIX, "document C, edited", prompt, home, _SHARED_TOKENS)
+        is_partial = _SHARED_WHOLE_CHUNK_TOKENS <= turn.reused_tokens <= _SHARED_TOKENS
+        expectation = f"{turn.name}: reuses {_SHARED_WHOLE_CHUNK_TOKENS} to {_SHARED_TOKENS} tokens"
+        self._report.check(expectation, is_partial, turn.reused_tokens)
 
     async def _continue_after_kill(self, home: WorkerHandle, other: WorkerHandle) -> None:
         self._narrate(f"[3/7] kill -9 of {home.name}; {other.name} restores the chat from S3")
         _evict_from_os_cache(self._cluster.s3_server.data_dir)
+        await _shrink_cache_at_next_start(home)
         await self._admin.kill_worker(home)
-        turn = await self._chat("chat, after kill -9", "Did the brig come back?")
+        turn = await self._chat(Case.WORKER_RESTART, "chat, after kill -9", "Did the brig come back?", [other])
         self._report.check_reuse(turn, "object")
         self._check_worker(turn, other)
 
     async def _continue_from_ssd(self, home: WorkerHandle, documents: dict[str, Turn]) -> None:
-        # Keep only the last tokens, to leave out any beginning-of-sequence token.
-        suffix = (await self._api.tokenize(". The keeper closed the book and said"))[-_FOLLOW_UP_TOKENS:]
+        suffix = await self._tokenize_ending(". The keeper closed the book and said")
 
         # A worker reads from the object store if it has measured that tier to be faster than its SSD.
         # So each document may come from either tier, but at least one must come from the SSD.
-        tiers_used: set[str] = set()
+        turns = []
         for label, cold in documents.items():
             await self._admin.wait_until_durable(cold.answer.processed, on_ssd_of=home.target)
             _evict_from_os_cache(home.chunk_dir)
-            answer = await self._api.complete(cold.answer.all_tokens + suffix, _REPLY_TOKENS)
-            turn = self._report.add_turn(f"document {label}, after restart", answer, previous=cold)
+            prompt = cold.answer.all_tokens + suffix
+            turn = await self._complete(Case.SSD, f"document {label}, again", prompt, home, len(cold.answer.processed))
             self._report.check_reuse(turn, "ssd", "object")
-            tiers_used.update(turn.tiers)
+            turns.append(turn)
+        tiers_used = {tier for turn in turns for tier in turn.tiers}
         self._report.check(f"{home.name} restores from its SSD", "ssd" in tiers_used, sorted(tiers_used))
 
         _evict_from_os_cache(home.chunk_dir)
         # The third turn ran on the other worker, so any page that it completed is not on this worker's SSD.
-        turn = await self._chat("chat, after restart", "What did Mary say about it?")
-        self._report.check_reuse(turn, "ssd", "object")
+        chat = await self._chat(Case.WORKER_RESTART, "chat, after restart", "What did Mary say about it?", [home])
+        self._report.check_reuse(chat, "ssd", "object")
+        self._check_worker(chat, home)
+        epochs = [self._chat_turns[0].served.epoch, chat.served.epoch]
+        self._report.check(f"{chat.name}: runs in a new process", epochs[0] < epochs[1], epochs)
+
+        evictions = [turn.usage.evicted_pages for turn in (*turns, chat) if turn.usage]
+        evicted = sum(pages.get(reason, 0) for pages in evictions for reason in _FULL_CACHE_REASONS)
+        self._report.check(f"{home.name} evicts pages from its full KV cache", evicted > 0, evicted)
 
     async def _check_exactness(self) -> None:
         self._narrate("[7/7] comparing every generated token with transformers")
@@ -162,13 +200,26 @@ class Scenario:
         limit = int(_MAX_TIE_FRACTION * generated)
         self._report.check(f"at most {limit} tokens differ by a floating-point tie", differing <= limit, differing)
 
-    async def _chat(self, name: str, question: str) -> Turn:
-        """Send the chat's next turn, and wait until its KV cache is in the object store."""
+    async def _tokenize_ending(self, text: str) -> list[int]:
+        """Return only the last tokens of `text`, which leaves out any beginning-of-sequence token."""
+        return (await self._api.tokenize(text))[-_FOLLOW_UP_TOKENS:]
+
+    async def _complete(
+        self, case: Case, name: str, prompt: list[int], worker: WorkerHandle, history_tokens: int = 0
+    ) -> Turn:
+        """Send and measure a completion that must run on `worker`."""
+        answer, usage = await measure([worker], partial(self._api.complete, prompt, _REPLY_TOKENS))
+        turn = self._report.add_turn(case, name, answer, history_tokens, usage)
+        self._check_worker(turn, worker)
+        return turn
+
+    async def _chat(self, case: Case, name: str, question: str, workers: list[WorkerHandle]) -> Turn:
+        """Send the chat's next turn, measure it on `workers`, and wait until its KV cache is in the object store."""
         self._messages.append({"role": "user", "content": question})
-        answer = await self._api.chat(self._messages, _REPLY_TOKENS)
+        answer, usage = await measure(workers, partial(self._api.chat, self._messages, _REPLY_TOKENS))
         self._messages.append({"role": "assistant", "content": answer.text})
-        previous = self._chat_turns[-1] if self._chat_turns else None
-        turn = self._report.add_turn(name, answer, previous)
+        history_tokens = len(self._chat_turns[-1].answer.processed) if self._chat_turns else 0
+        turn = self._report.add_turn(case, name, answer, history_tokens, usage)
         self._chat_turns.append(turn)
         await self._admin.wait_until_durable(answer.processed)
         return turn
@@ -200,7 +251,7 @@ async def stream_through_kill(api: ApiClient, admin: AdminClient, report: Report
             worker.child.kill()
 
     answer = await api.complete(prompt, _STREAM_TOKENS, on_delta=kill_worker)
-    turn = report.add_turn("kill -9 in mid-stream", answer)
+    turn = report.add_turn(Case.FAILOVER, "kill -9 in mid-stream", answer)
     workers = turn.served.workers
     generated = len(turn.served.token_ids)
     report.check(f"{turn.name}: two workers serve the stream", len(set(workers)) == 2, workers)
@@ -211,6 +262,20 @@ async def stream_through_kill(api: ApiClient, admin: AdminClient, report: Report
 def demo_text() -> str:
     """Return the short story from which the prompts are made."""
     return files("segue_cli.demo").joinpath("text.txt").read_text(encoding="utf-8")
+
+
+async def _shrink_cache_at_next_start(worker: WorkerHandle) -> None:
+    """Give a worker's next process a KV cache of `_SMALL_CACHE_TOKENS`, so that a few requests can fill it.
+
+    The setting is in bytes, so it is derived from what the running process reports about its model. The layer groups
+    keep their proportions: one with a sliding window has fewer pages than one with full attention.
+    """
+    status = await describe(worker.target)
+    model = from_proto(Model, status.models[0])
+    most_pages = max(pages.total for pages in status.pages.values())
+    bytes_per_token = sum(group.bytes_per_token * status.pages[group.name].total / most_pages for group in model.groups)
+    setting = {"SEGUE_WORKER_KV_CACHE_BYTES": str(round(_SMALL_CACHE_TOKENS * bytes_per_token))}
+    worker.child.spec = replace(worker.child.spec, env={**worker.child.spec.env, **setting})
 
 
 def _evict_from_os_cache(folder: Path) -> None:
