@@ -8,6 +8,8 @@ FROM docker.io/library/python:3.11-slim AS build
 WORKDIR /src
 RUN python -m venv /venv
 ENV PATH=/venv/bin:$PATH PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
+# To use a mirror, pass --build-arg PIP_INDEX_URL=URL. The proxy variables need no declaration.
+ARG PIP_INDEX_URL
 COPY pyproject.toml requirements.lock ./
 ARG SERVICE
 ARG TORCH=cpu

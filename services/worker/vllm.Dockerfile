@@ -6,6 +6,8 @@ WORKDIR /src
 # vLLM's dependencies conflict with the worker's, so the worker gets an environment of its own.
 RUN python3 -m venv /venv
 ENV PATH=/venv/bin:$PATH PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
+# To use a mirror, pass --build-arg PIP_INDEX_URL=URL. The proxy variables need no declaration.
+ARG PIP_INDEX_URL
 COPY pyproject.toml requirements.lock ./
 RUN python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
     print(*p['dependencies'], *p['optional-dependencies']['worker'], sep='\n')" > requirements.txt \

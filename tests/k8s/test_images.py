@@ -52,6 +52,15 @@ class TestImage:
         assert installs
         assert all("-c requirements.lock" in entry or "--no-deps ." in entry for entry in installs), installs
 
+    def test_a_mirror_reaches_every_pip_command_but_not_the_image(self, image: str, service: str) -> None:
+        lines = instructions(image)
+        declaration = lines.index("ARG PIP_INDEX_URL")
+        installs = [number for number, line in enumerate(lines) if "pip install" in line]
+        build_stage, next_stage, *_ = (number for number, line in enumerate(lines) if line.startswith("FROM "))
+        # An argument lasts until the end of its stage. Its URL may have a password, so no later stage may declare it.
+        assert build_stage < declaration < min(installs) <= max(installs) < next_stage
+        assert not [line for line in lines[next_stage:] if "PIP_INDEX_URL" in line]
+
     def test_copies_the_code_of_the_command_too_and_nothing_that_is_ignored(self, image: str, service: str) -> None:
         sources = [
             part for line in arguments_of(image, "COPY") for part in line.split()[:-1] if not part.startswith("--from")
