@@ -2,7 +2,8 @@
 BENCHMARKS := $(filter-out __init__,$(basename $(notdir $(wildcard benchmarks/*.py))))
 
 # What each benchmark compares Segue with. `engines` installs llama.cpp itself, from conda-forge.
-PEERS_headline := $(VLLM_CPU) $(call environment,vllm-router vllm-lmcache)
+PEERS_failover := $(VLLM_CPU) $(call environment,vllm-router vllm-lmcache dynamo-vllm)
+PEERS_conversations := $(VLLM_CPU) $(call environment,vllm-router vllm-lmcache)
 PEERS_handover := $(VLLM_CPU)
 PEERS_agent_overhead := $(call environment,dynamo)
 PEERS_engines := $(VLLM_CPU)
@@ -10,11 +11,11 @@ PEERS_gpu_parity := $(PAPER_GPU)
 PEERS_kv_data_path := $(VLLM_CPU) $(if $(filter --no-lmcache,$(ARGS)),,$(call environment,lmcache))
 PEERS_remote_engine := $(VLLM_CPU)
 PEERS_vllm_engine := $(VLLM_CPU)
-BENCH_NAMES := $(or $(NAME),headline engines)
+BENCH_NAMES := $(or $(NAME),failover)
 UNKNOWN_BENCHMARKS := $(filter-out $(BENCHMARKS),$(BENCH_NAMES))
 
 .PHONY: bench
-# Compare Segue with vLLM and llama.cpp (about 35 minutes), or run one benchmark (NAME=...).
+# Compare how Segue, Dynamo and vllm-router survive the loss of a node (about an hour), or run one benchmark (NAME=...).
 bench: $(if $(UNKNOWN_BENCHMARKS),,setup $(foreach name,$(BENCH_NAMES),$(PEERS_$(name))))
 	@$(if $(UNKNOWN_BENCHMARKS),echo "There is no benchmark named $(UNKNOWN_BENCHMARKS). Set NAME to one of: $(BENCHMARKS)" >&2; exit 1)
 	@for name in $(BENCH_NAMES); do $(BIN)/python -m benchmarks.$$name $(ARGS) || exit; done

@@ -1,8 +1,8 @@
-"""Start NVIDIA Dynamo's front end and KV router with its simulated workers, on loopback and without etcd or NATS."""
+"""Start NVIDIA Dynamo with its simulated workers or with vLLM, on loopback and without etcd or NATS."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -10,11 +10,15 @@ from pathlib import Path
 import httpx2
 import numpy as np
 
-from benchmarks.support.servers import server_spec
-from segue_cli.embedded.children import Child, Sink, Supervisor
+from benchmarks.support.servers import health_probe, server_spec, vllm_environment
+from segue_cli.embedded.children import Child, ChildSpec, Sink, Supervisor
 from segue_cli.embedded.services import ServiceAddress
+from segue_worker.engines.vllm.factory import vllm_arguments
+from segue_worker.settings import WorkerSettings
 from tests.support.paths import REPO_ROOT
 
+DYNAMO_VLLM_PYTHON = str(REPO_ROOT / ".venvs/dynamo-vllm/bin/python")
+"""An interpreter that has Dynamo and LMCache in addition to the CPU build of vLLM."""
 _PYTHON = str(REPO_ROOT / ".venvs/dynamo/bin/python")
 _PLANES = ("--discovery-backend", "file", "--request-plane", "tcp", "--event-plane", "zmq")
 
@@ -46,15 +50,7 @@ async def run_dynamo(
     """
     address = ServiceAddress.allocate().target
     profile = _write_profile(state, step_ms, prefill_ms)
-    environment = {
-        "HOME": str(state),
-        "DYN_FILE_KV": str(state / "discovery"),
-        "DYN_LOG": "warn",
-        "DYN_TCP_RPC_HOST": "127.0.0.1",
-        "DYN_TCP_RESPONSE_STREAM_HOST": "127.0.0.1",
-        "DYN_EVENT_PLANE_HOST": "127.0.0.1",
-        "HF_HUB_OFFLINE": "1",
-    }
+    environment = _environment(state)
     mocker = (
         *(_PYTHON, "-P", "-m", "dynamo.mocker", *_PLANES, "--model-path", str(model), "--model-name", "echo"),
         *("--num-workers", str(workers), "--max-num-seqs", str(lanes), "--max-model-len", str(max_context)),
@@ -79,6 +75,59 @@ async def run_dynamo(
         for child in children:
             await child.wait_started()
         yield Dynamo(address, *children)
+
+
+def dynamo_worker(
+    http: httpx2.AsyncClient,
+    folder: Path,
+    model: str,
+    settings: WorkerSettings,
+    state: Path,
+    port: int,
+    arguments: Sequence[str],
+) -> ChildSpec:
+    """Describe Dynamo's vLLM worker, with a Segue worker's engine arguments and grace. `port` serves its metrics."""
+    environment = vllm_environment(settings) | _environment(state)
+    environment |= {
+        "DYN_SYSTEM_HOST": "127.0.0.1",
+        "DYN_SYSTEM_PORT": str(port),
+        "DYN_GRACEFUL_SHUTDOWN_GRACE_PERIOD_SECS": str(settings.shutdown_grace_s),
+    }
+    argv = (
+        *(settings.vllm_python, "-P", str(Path(__file__).with_name("dynamo_worker.py")), *_PLANES),
+        *("--model", str(folder), "--served-model-name", model, *vllm_arguments(settings), *arguments),
+    )
+    return server_spec(f"dynamo-{port}", argv, health_probe(http, port), environment)
+
+
+def dynamo_front_end(http: httpx2.AsyncClient, state: Path, port: int, stream_timeout_s: int) -> ChildSpec:
+    """Describe a front end that migrates a request when its worker fails, or is silent for `stream_timeout_s`."""
+    environment = _environment(state) | {
+        "DYN_HTTP_BACKEND_STREAM_TIMEOUT_SECS": str(stream_timeout_s),
+        # After the default of 5 s, a client's retry could be sent to the lost worker again.
+        "DYN_RUNTIME_INHIBITED_DURATION_SECS": "60",
+    }
+    argv = (
+        *(DYNAMO_VLLM_PYTHON, "-P", "-m", "dynamo.frontend", *_PLANES, "--migration-limit", "3"),
+        *("--http-host", "127.0.0.1", "--http-port", str(port)),
+    )
+
+    async def lists_model() -> bool:
+        return bool((await http.get(f"http://127.0.0.1:{port}/v1/models", timeout=5)).json()["data"])
+
+    return server_spec("dynamo-front-end", argv, lists_model, environment)
+
+
+def _environment(state: Path) -> dict[str, str]:
+    return {
+        "HOME": str(state),
+        "DYN_FILE_KV": str(state / "discovery"),
+        "DYN_LOG": "warn",
+        "DYN_TCP_RPC_HOST": "127.0.0.1",
+        "DYN_TCP_RESPONSE_STREAM_HOST": "127.0.0.1",
+        "DYN_EVENT_PLANE_HOST": "127.0.0.1",
+        "HF_HUB_OFFLINE": "1",
+    }
 
 
 def _write_profile(folder: Path, step_ms: float, prefill_ms: float) -> Path:

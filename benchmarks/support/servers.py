@@ -41,12 +41,16 @@ def log_file(name: str) -> Iterator[Sink]:
 
 
 @asynccontextmanager
-async def segue_cluster(model: str, workers: int, settings: Mapping[str, str], sink: Sink) -> AsyncIterator[Cluster]:
+async def segue_cluster(
+    model: str, workers: int, settings: Mapping[str, str], sink: Sink, *, restart: bool = True
+) -> AsyncIterator[Cluster]:
     """Run a cluster on the CPU as `segue up` does, with these worker settings and an empty store."""
     # This also rejects unknown settings, which a worker would ignore.
     engine = WorkerSettings.model_validate(settings).engine
     with tempfile.TemporaryDirectory(prefix="segue-bench-") as state:
-        spec = ClusterSpec(Path(state), (model,), workers, device="cpu", engine=engine, worker_settings=settings)
+        spec = ClusterSpec(
+            Path(state), (model,), workers, device="cpu", engine=engine, worker_settings=settings, restart=restart
+        )
         async with run_cluster(spec, sink) as cluster:
             yield cluster
 
@@ -66,15 +70,8 @@ def signal_trees(children: Iterable[Child], signum: int) -> None:
             os.kill(pid, signum)
 
 
-def plain_vllm(
-    http: httpx2.AsyncClient,
-    folder: Path,
-    model: str,
-    settings: WorkerSettings,
-    port: int,
-    arguments: Sequence[str] = (),
-) -> ChildSpec:
-    """Describe `vllm serve`, with the arguments and the environment that a worker gives its engine."""
+def vllm_environment(settings: WorkerSettings) -> dict[str, str]:
+    """Return the environment that a worker gives its engine, with every port on loopback."""
     environment = host_environment(settings, os.environ) | _NO_USAGE_REPORTS
     environment |= {
         "VLLM_HOST_IP": "127.0.0.1",
@@ -85,22 +82,36 @@ def plain_vllm(
     if settings.device == "cpu":
         # As under Segue, and as on a GPU, a single rank then shares the scheduler's process.
         environment |= {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+    return environment
+
+
+def plain_vllm(
+    http: httpx2.AsyncClient,
+    folder: Path,
+    model: str,
+    settings: WorkerSettings,
+    port: int,
+    arguments: Sequence[str] = (),
+) -> ChildSpec:
+    """Describe `vllm serve`, with the arguments and the environment that a worker gives its engine."""
     argv = (
         *(settings.vllm_python, "-P", "-m", "vllm.entrypoints.cli.main", "serve", str(folder)),
         *("--served-model-name", model, "--host", "127.0.0.1", "--port", str(port), "--enable-prompt-tokens-details"),
         *vllm_arguments(settings),
         *arguments,
     )
-    return server_spec(f"vllm-{port}", argv, health_probe(http, port), environment)
+    return server_spec(f"vllm-{port}", argv, health_probe(http, port), vllm_environment(settings))
 
 
-def vllm_router(http: httpx2.AsyncClient, worker_urls: Sequence[str], port: int, metrics_port: int) -> ChildSpec:
+def vllm_router(
+    http: httpx2.AsyncClient, worker_urls: Sequence[str], port: int, metrics_port: int, arguments: Sequence[str]
+) -> ChildSpec:
     """Describe a cache-aware `vllm-router` with its default load thresholds and retries."""
     argv = (
         *(_VLLM_ROUTER, "--policy", "cache_aware", "--host", "127.0.0.1", "--port", str(port)),
         # With the default of 0.3, a shared system prompt would count as a hit, and send every agent to one worker.
         *("--cache-threshold", "0.5", "--prometheus-host", "127.0.0.1", "--prometheus-port", str(metrics_port)),
-        *("--worker-startup-check-interval", "1", "--worker-urls", *worker_urls),
+        *("--worker-startup-check-interval", "1", *arguments, "--worker-urls", *worker_urls),
     )
     return server_spec("vllm-router", argv, health_probe(http, port))
 
@@ -155,6 +166,12 @@ def lmcache_server(port: int, ram_bytes: int, store: Mapping[str, object]) -> tu
 
     spec = server_spec(f"lmcache-{port}", argv, is_listening, _NO_USAGE_REPORTS | {"OMP_NUM_THREADS": "1"})
     return spec, ("--kv-transfer-config", json.dumps(connector))
+
+
+def remove_lmcache_memory(port: int) -> None:
+    """Free the shared memory of the LMCache server with this port, which outlives a server that was killed."""
+    for path in Path("/dev/shm").glob(f"*segue-bench-{port}"):
+        path.unlink(missing_ok=True)
 
 
 def server_spec(name: str, argv: Sequence[str], probe: Probe, env: Mapping[str, str] | None = None) -> ChildSpec:

@@ -75,6 +75,8 @@ VLLM_CUDA := $(if $(SEGUE_TEST_VLLM_PYTHON),,$(call environment,vllm-cuda))
 # The systems that the benchmarks compare Segue with
 
 TORCH_lmcache := $(REQUIREMENTS)/lmcache.txt
-# LMCache runs inside vLLM.
-$(call environment,vllm-lmcache): | $(VLLM_CPU)
+# LMCache runs inside vLLM, and vLLM runs inside Dynamo's worker.
+$(call environment,vllm-lmcache dynamo-vllm): | $(VLLM_CPU)
+$(call environment,dynamo-vllm): $(REQUIREMENTS)/vllm-lmcache.lock
 BASE_vllm-lmcache := $(or $(SEGUE_TEST_VLLM_PYTHON),.venvs/vllm-cpu/bin/python)
+BASE_dynamo-vllm := $(BASE_vllm-lmcache)

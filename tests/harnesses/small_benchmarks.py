@@ -62,13 +62,14 @@ def _with_steady_state(measure_delay: Function) -> Function:
     return measure
 
 
-def _always_busy(running_requests: Function) -> Function:
-    """Let a node be lost even if its answer has already ended."""
+def _with_slow_echo(vllm_settings: Function) -> Function:
+    """Let the answers of echo workers last until the fault."""
+    return lambda arguments: vllm_settings(arguments) | {"echo_decode_ms": "100"}
 
-    async def count(*args: object) -> int:
-        return await running_requests(*args) + 1
 
-    return count
+def _without_grammar(body: Function) -> Function:
+    """Ask for a plain answer in place of the JSON one, which echo workers refuse."""
+    return lambda trial, kind, prompt: body(trial, "plain" if kind == "json" else kind, prompt)
 
 
 def _without_verdict(failed_checks: Function) -> Function:
@@ -125,11 +126,25 @@ RUNS = {
         {"LOOKUPS_PER_ROUND": 1, "WORKERS": 1, "CHUNKS_PER_WORKER": 2},
     ),
     "checkpoint_overhead": SmallRun("--model tiny --rounds 1", ("published_chunks",)),
+    "conversations": SmallRun(
+        "--systems segue --model tiny --system-tokens 32 --task-tokens 256 --pause-s 0 --agents 2 --steady-rounds 1 "
+        "--steady-steps 1 --overflow-rounds 2 --overflow-agents 3 --overflow-steps 1",
+        ("systems", "segue", "overflow", 1, "steps"),
+        {"SETTLE_S": 0, "benchmarks.support.fleets._SEGUE_WAKE_S": 0},
+        {"failed_checks": _without_verdict, **_ECHO_SERVERS},
+    ),
     "engines": SmallRun(
         "--systems segue --model tiny --threads 1 --rounds 1 --long-tokens 64 --prefill-tokens 32 --output-tokens 4",
         ("systems", "segue", "rounds", 0, "warm_cached_tokens"),
         {"STREAMS": 2, "SEGUE_WAKE_S": 0, **_ANY_DECODE_RATE},
         {"longest_gap_ms": _any_gap, **_ECHO_SERVERS},
+    ),
+    "failover": SmallRun(
+        "--systems segue --faults kill --rounds 1 --model tiny --prompt-tokens 32 --answer-tokens 80 --fault-tokens 4",
+        ("systems", "segue", "1", "kill", "evidence", "resumed_attempts"),
+        {},
+        {"vllm_settings": _with_slow_echo, "benchmarks.failover.Trial._body": _without_grammar}
+        | {"failed_checks": _without_verdict, **_ECHO_SERVERS},
     ),
     "fleet": SmallRun(
         "--workers 2 --agents 1 --seconds 0.2",
@@ -144,23 +159,12 @@ RUNS = {
         | {"SMALL_GPU_REQUESTS": {"burst": 2}, "SMALL_GPU_ANSWER_TOKENS": (2, 4)},
     ),
     "handover": SmallRun(
-        "--scenarios drain kill recompute agents --runs 1 --parallel 4 --details",
+        "--scenarios drain kill recompute slow-drain slow-kill agents --runs 1 --parallel 3 --details",
         ("scenarios", "kill", "moved_gap", "median"),
         {"benchmarks.support.losses.MAX_IDLE_S": 0, "benchmarks.support.losses.AGENTS_WATCH_S": 0}
-        | {"benchmarks.support.losses.TURN_OUTPUT_TOKENS": 4, "benchmarks.support.losses.MIN_STEADINESS": 0},
+        | {"benchmarks.support.losses.TURN_OUTPUT_TOKENS": 4, "benchmarks.support.losses.MIN_STEADINESS": 0}
+        | {"benchmarks.support.losses.TIMELINE_BEFORE_S": 0.2, "benchmarks.support.losses.TIMELINE_AFTER_S": 1},
         {"SCENARIOS": lambda full: {name: replace(scenario, prompts=(3_000,)) for name, scenario in full.items()}},
-    ),
-    # With three losses among two nodes, one node is always lost twice.
-    "headline": SmallRun(
-        "--systems segue --model tiny --system-tokens 32 --task-tokens 256 --pause-s 0 --agents 2 --steady-rounds 1 "
-        "--steady-steps 1 --overflow-agents 2 --overflow-steps 1 --node-loss-rounds 3 --node-loss-steps 1",
-        ("systems", "segue", "node_loss", 2, "steps"),
-        {"SETTLE_S": 0, "benchmarks.support.fleets._SEGUE_WAKE_S": 0},
-        {
-            **_ECHO_SERVERS,
-            "failed_checks": _without_verdict,
-            "benchmarks.support.fleets.SegueFleet.running_requests": _always_busy,
-        },
     ),
     "kv_data_path": SmallRun(
         "--engines native --no-lmcache --tls --chunks 1 --rounds 1", ("native", "peer_restore", "gb_per_s", "median")

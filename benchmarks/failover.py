@@ -1,0 +1,450 @@
+"""Lose one of two nodes late in three long answers, in Segue, in Dynamo, and behind vllm-router.
+
+All three systems run the same vLLM with the same arguments, and have the same RAM on each node and a MinIO for their
+KV cache. Dynamo and vllm-router get those from LMCache. Each trial starts one system afresh, and goes like this:
+
+1. Both nodes answer short requests, so that neither has anything left to compile.
+2. While node 1 is hidden from the router, node 0 prefills the three prompts and starts a plain, a JSON and a seeded
+   answer. Node 1 then returns, and has seen none of them.
+3. When every answer has `fault_tokens`, node 0 is killed, falls silent or is drained.
+4. The client sends a request again if its stream breaks, until all answers are complete.
+
+After a system's first trial of a round, node 1 gives the same answers undisturbed. The time that a fault adds is the
+difference between the two runs, from token number `fault_tokens` to the last one. docs/benchmarks.md explains each
+system's settings. The report is saved after each trial, and a later run replaces only the trials that it repeats.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import hashlib
+import json
+import signal
+import sys
+import time
+import traceback
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import httpx2
+import jsonschema_rs
+
+from benchmarks.support.answers import Answer, receive
+from benchmarks.support.flags import parse_flags
+from benchmarks.support.fleets import Fleet, dynamo_fleet, segue_fleet, vllm_fleet
+from benchmarks.support.report import earlier_systems, format_spread, print_table, progress, save_report, spread
+from benchmarks.support.servers import log_file
+from benchmarks.support.streams import http_client
+from segue_cli.embedded.children import Sink
+from segue_cli.embedded.models import DEMO_MODEL, default_cache, served_name
+from segue_cli.embedded.polling import poll
+from segue_worker.models.source import resolve
+from tests.support.engines import vllm_settings
+from tests.support.prompts import PromptGenerator
+
+SYSTEMS = {"segue": "Segue", "dynamo": "Dynamo + LMCache", "vllm-router": "vllm-router + LMCache"}
+FAULTS = {"kill": "kill -9", "silence": "Silent node", "drain": "Drain"}
+UNDISTURBED = "undisturbed"
+KINDS = {"plain": "Plain", "json": "JSON schema", "seeded": "Seeded"}
+
+LOST_NODE = 0
+SURVIVOR = 1
+GRACE_SHARE = 25 / 30
+"""The part of a drain's notice that a worker may use, as in Segue's Helm chart."""
+PREFILL_STEP_TOKENS = 256
+WARM_UP_PROMPT_TOKENS = 32
+WARM_UP_ANSWER_TOKENS = 4
+PATIENT_READ_TIMEOUT_S = 120.0
+"""The client's timeout where the server notices a silent node itself. A short one would interrupt that recovery."""
+TRIAL_TIMEOUT_S = 900.0
+
+Body = dict[str, Any]
+"""A request for a chat completion."""
+Run = dict[str, Any]
+"""The figures of each kind of answer in one run, and the `evidence` of the path that they took."""
+Results = dict[str, dict[str, dict[str, Run]]]
+"""The runs by system, by the round's number, and by fault or `UNDISTURBED`."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The workload and each node's resources. Each field is a flag. Tokens are counted per answer."""
+
+    model: str = DEMO_MODEL
+    threads: int = 1
+    kv_cache_bytes: str = "256MiB"
+    ram_bytes: str = "512MiB"
+    vllm_args: str = ""  # vLLM is eager unless these say --no-enforce-eager.
+    prompt_tokens: int = 768
+    answer_tokens: int = 300
+    fault_tokens: int = 200
+    notice_s: float = 6.0  # From a drain's SIGTERM to its kill -9. The rest of an answer must take longer.
+    silence_timeout_s: int = 5  # For the other systems. Segue keeps its default `heartbeat_expiry_s`, which is 5 s.
+
+
+class Trial:
+    """Drives one freshly started system. Every trial sends the same requests."""
+
+    def __init__(
+        self, settings: Settings, folder: Path, fleet: Fleet, http: httpx2.AsyncClient, read_timeout_s: float
+    ) -> None:
+        self._settings = settings
+        self._fleet = fleet
+        self._http = http
+        self._read_timeout_s = read_timeout_s
+        self._text = PromptGenerator(folder, seed=1)
+        self._prompts = {kind: self._text.continuation(settings.prompt_tokens) for kind in KINDS}
+        self._bodies = {kind: self._body(kind, prompt) for kind, prompt in self._prompts.items()}
+
+    async def prepare(self) -> None:
+        """Warm both nodes up, and leave the prompts in the KV cache of the node to be lost, with the other hidden."""
+        await self._fleet.hide(LOST_NODE)
+        await self._warm_up()
+        await self._fleet.show(LOST_NODE)
+        await self._fleet.hide(SURVIVOR)
+        await self._warm_up()
+        # The prompts grow in steps, as a conversation does. A whole one would outlast the other systems' timeouts.
+        for kind, prompt in self._prompts.items():
+            for start in range(0, len(prompt), PREFILL_STEP_TOKENS):
+                await self._request_start(self._body(kind, prompt[: start + PREFILL_STEP_TOKENS]), 1)
+
+    async def run_with_fault(self, fault: str) -> Run:
+        """Stream the answers, and lose their node.
+
+        Raises:
+            RuntimeError: If the answers were not all streaming from that node, unbroken, when the fault was due.
+        """
+        fleet = self._fleet
+        async with asyncio.TaskGroup() as tasks:
+            answers = self._start_answers(tasks)
+            await _wait_for_tokens(answers, 1)
+            await fleet.show(SURVIVOR)
+            counters_before = await fleet.node_counters(SURVIVOR)
+            await _wait_for_tokens(answers, self._settings.fault_tokens)
+
+            loads = await asyncio.gather(fleet.running_requests(LOST_NODE), fleet.running_requests(SURVIVOR))
+            if list(loads) != [len(KINDS), 0]:
+                raise RuntimeError(f"the nodes run {loads} requests, but the first should run all {len(KINDS)}")
+            tokens_at_fault = [len(answer.arrivals_s) for answer in answers.values()]
+            await self._inject(fault)
+
+        fleet.signal_node(LOST_NODE, signal.SIGKILL)
+        evidence = await fleet.node_counters(SURVIVOR) - counters_before
+        for answer in answers.values():  # Only Segue's responses list their attempts.
+            evidence.update("resumed_attempts" for _ in answer.served.get("attempt_details", [])[1:])
+        return self._describe(answers) | {"tokens_at_fault": tokens_at_fault, "evidence": dict(evidence)}
+
+    async def run_undisturbed(self) -> Run:
+        """Stream the answers again from the node that is left. As before, their prompts are in its KV cache.
+
+        Raises:
+            RuntimeError: If a stream breaks.
+        """
+        async with asyncio.TaskGroup() as tasks:
+            answers = self._start_answers(tasks)
+        await _wait_for_tokens(answers, self._settings.fault_tokens)
+        return self._describe(answers)
+
+    async def _inject(self, fault: str) -> None:
+        fleet = self._fleet
+        if fault == "silence":
+            fleet.signal_node(LOST_NODE, signal.SIGSTOP)
+        elif fault == "kill":
+            fleet.signal_node(LOST_NODE, signal.SIGKILL)
+            await fleet.report_loss(LOST_NODE)
+        else:
+            fleet.terminate(LOST_NODE)
+            await asyncio.gather(fleet.report_loss(LOST_NODE), asyncio.sleep(self._settings.notice_s))
+            fleet.signal_node(LOST_NODE, signal.SIGKILL)
+
+    def _start_answers(self, tasks: asyncio.TaskGroup) -> dict[str, Answer]:
+        answers = {kind: Answer() for kind in KINDS}
+        for kind, body in self._bodies.items():
+            tasks.create_task(receive(self._http, self._fleet.base_url, body, answers[kind], self._read_timeout_s))
+        return answers
+
+    async def _warm_up(self) -> None:
+        bodies = [self._body(kind, self._text.continuation(WARM_UP_PROMPT_TOKENS)) for kind in KINDS]
+        await asyncio.gather(*(self._request_start(body, WARM_UP_ANSWER_TOKENS) for body in bodies))
+
+    async def _request_start(self, body: Body, tokens: int) -> None:
+        """Request only the first `tokens` of an answer."""
+        answer = Answer()
+        body = body | {"min_tokens": 0, "max_tokens": tokens}
+        await receive(self._http, self._fleet.base_url, body, answer, PATIENT_READ_TIMEOUT_S)
+        if answer.outcome != "unbroken":
+            raise RuntimeError(f"a request broke before the fault: {answer.errors}")
+
+    def _body(self, kind: str, prompt: list[int]) -> Body:
+        length = self._settings.answer_tokens
+        task = "Give me a long number as JSON." if kind == "json" else "Continue this story."
+        body: Body = {
+            "model": served_name(self._settings.model),
+            "messages": [{"role": "user", "content": f"{self._text.text(prompt)}\n\n{task}"}],
+            "temperature": 0,
+        }
+        if kind == "json":
+            named_schema = {"name": "number", "schema": json_schema(length), "strict": True}
+            body["response_format"] = {"type": "json_schema", "json_schema": named_schema}
+            body["max_tokens"] = 2 * length
+        else:
+            body |= {"min_tokens": length, "max_tokens": length}
+        if kind == "seeded":
+            body |= {"temperature": 0.8, "seed": 7}
+        return body
+
+    def _describe(self, answers: Mapping[str, Answer]) -> Run:
+        run = {kind: describe(answer, self._settings.fault_tokens) for kind, answer in answers.items()}
+        run["json"]["valid"] = is_valid(answers["json"].text, json_schema(self._settings.answer_tokens))
+        return run
+
+
+async def _wait_for_tokens(answers: Mapping[str, Answer], tokens: int) -> None:
+    """Wait until every answer has `tokens` tokens, and raise RuntimeError if one breaks or ends too early."""
+    async for _ in poll(f"every answer has {tokens} tokens", TRIAL_TIMEOUT_S, interval_s=0.02):
+        for kind, answer in answers.items():
+            if answer.errors:
+                raise RuntimeError(f"the {kind} answer broke without a fault: {answer.errors}")
+            if answer.finished_s is not None and len(answer.arrivals_s) < tokens:
+                raise RuntimeError(f"the {kind} answer has only {len(answer.arrivals_s)} tokens: lower --fault-tokens")
+        if all(len(answer.arrivals_s) >= tokens for answer in answers.values()):
+            return
+
+
+def json_schema(tokens: int) -> dict[str, Any]:
+    """Return a schema for about `tokens` tokens, which a grammar can meet only if it keeps its place.
+
+    It asks for an exact number of digits, each of which is a token. In an array, a small model would choose the length
+    itself, by adding white space.
+    """
+    groups = tokens // 10 - 1  # A group has ten tokens, and the syntax around the string has about as many.
+    properties = {"number": {"type": "string", "pattern": f"^([0-9]{{9}}-){{{groups}}}$"}}
+    return {"type": "object", "properties": properties, "required": ["number"], "additionalProperties": False}
+
+
+def is_valid(text: str, schema: dict[str, Any]) -> bool:
+    try:
+        return jsonschema_rs.is_valid(schema, json.loads(text))
+    except json.JSONDecodeError:
+        return False
+
+
+def describe(answer: Answer, fault_tokens: int) -> dict[str, Any]:
+    """Return an answer's figures. `text` is a digest, and `remaining_s` runs from the fault's token to the last."""
+    figures: dict[str, Any] = {"outcome": answer.outcome}
+    if answer.errors:
+        figures["errors"] = answer.errors
+    if answer.finished_s is not None:
+        figures |= {
+            "text": hashlib.sha256(answer.text.encode()).hexdigest()[:8],
+            "tokens": len(answer.arrivals_s),
+            "total_s": round(answer.finished_s - answer.sent_s, 2),
+            "remaining_s": round(answer.remaining_s(fault_tokens), 2),
+            "longest_gap_s": round(answer.longest_gap_s(fault_tokens), 2),
+        }
+    return figures
+
+
+def start_fleet(
+    system: str, settings: Settings, folder: Path, http: httpx2.AsyncClient, sink: Sink
+) -> AbstractAsyncContextManager[Fleet]:
+    worker = vllm_settings(settings.vllm_args) | {
+        "lanes": "8",
+        # On a CPU, plain vLLM crashes if it splits the prefill of a seeded request, so one step can take them all.
+        "max_num_batched_tokens": "4096",
+        "max_context": "4096",
+        "threads": str(settings.threads),
+        "kv_cache_bytes": settings.kv_cache_bytes,
+        "ram_bytes": settings.ram_bytes,
+        "shutdown_grace_s": f"{GRACE_SHARE * settings.notice_s:g}",
+    }
+    if system == "segue":
+        return segue_fleet(settings.model, worker, sink)
+    if system == "dynamo":
+        return dynamo_fleet(http, folder, settings.model, worker, sink, settings.silence_timeout_s)
+    # vllm-router drops the client's request for a running count of tokens, so vLLM must send it unasked.
+    worker["vllm_args"] += " --enable-force-include-usage"
+    # The router then knows of a silent node before the client's timeout ends, so the retry goes to the other node.
+    health_checks = (
+        *("--health-check-interval-secs", "1", "--health-check-timeout-secs", str(settings.silence_timeout_s - 2)),
+        *("--health-failure-threshold", "1", "--health-success-threshold", "1"),
+    )
+    return vllm_fleet(http, folder, settings.model, worker, sink, lmcache=True, router_arguments=health_checks)
+
+
+@asynccontextmanager
+async def start_trial(system: str, settings: Settings, log_name: str) -> AsyncIterator[Trial]:
+    folder = resolve(settings.model, default_cache(), lambda *_: None)
+    # vllm-router has no timeout for a stream that has begun, so its client must notice the silence.
+    read_timeout_s = settings.silence_timeout_s if system == "vllm-router" else PATIENT_READ_TIMEOUT_S
+    with log_file(log_name) as sink:
+        async with http_client() as http, start_fleet(system, settings, folder, http, sink) as fleet:
+            try:
+                async with asyncio.timeout(TRIAL_TIMEOUT_S):
+                    yield Trial(settings, folder, fleet, http, read_timeout_s)
+            finally:
+                fleet.signal_all(signal.SIGKILL)  # Nothing needs saving, and a graceful stop takes time.
+
+
+async def run_trial(system: str, fault: str, settings: Settings, runs: dict[str, Run], log_name: str) -> None:
+    """Add a fault's run to the `runs` of a round, and also the undisturbed run if the round has none yet."""
+    start_s = time.monotonic()
+    async with start_trial(system, settings, log_name) as trial:
+        started_s = time.monotonic()
+        await trial.prepare()
+        progress(f"  started in {started_s - start_s:.0f} s, and prepared in {time.monotonic() - started_s:.0f} s")
+        runs[fault] = await trial.run_with_fault(fault)
+        progress(f"  {fault}: {json.dumps(runs[fault])}")
+        if UNDISTURBED not in runs:
+            runs[UNDISTURBED] = await trial.run_undisturbed()
+            progress(f"  {UNDISTURBED}: {json.dumps(runs[UNDISTURBED])}")
+
+
+def schedule(systems: Sequence[str], faults: Sequence[str], rounds: Sequence[int]) -> list[tuple[int, str, str]]:
+    """Return each trial's round, fault and system. The systems alternate, and each round begins with the next one."""
+    if not systems:
+        return []
+    trials: list[tuple[int, str, str]] = []
+    for number in rounds:
+        first = (number - 1) % len(systems)
+        order = [*systems[first:], *systems[:first]]
+        trials += [(number, fault, system) for fault in faults for system in order]
+    return trials
+
+
+async def measure(trials: Sequence[tuple[int, str, str]], settings: Settings, results: Results) -> list[str]:
+    """Add the trials to `results`, and return the problems.
+
+    An answer that fails after the fault is a result. Any other error spoils its trial, which is then recorded under
+    `spoiled` and repeated once, because the remaining trials should not be lost to it.
+    """
+    problems = []
+    for number, fault, system in trials:
+        name = f"{system}-{fault}-{number}"
+        runs = results.setdefault(system, {}).setdefault(str(number), {})
+        runs.pop(fault, None)
+        for log_name in (f"failover-{name}", f"failover-{name}-again"):
+            progress(f"round {number}, {FAULTS[fault]}: {SYSTEMS[system]}")
+            try:
+                await run_trial(system, fault, settings, runs, log_name)
+                break
+            except Exception as error:
+                traceback.print_exc()
+                runs.setdefault("spoiled", {}).setdefault(fault, []).append(repr(error)[:300])
+            finally:
+                save_report("failover", {"settings": asdict(settings), "systems": results})
+        else:
+            problems.append(f"{name} was spoiled twice")
+    return problems
+
+
+def failed_checks(settings: Settings, results: Results) -> list[str]:
+    """Return the claims about the trials that their figures do not support."""
+    failed = []
+    for system in results:
+        for fault in FAULTS:
+            for run, undisturbed in paired_runs(results, system, fault):
+                evidence = Counter[str](run["evidence"])
+                unbroken = sum(run[kind]["outcome"] == "unbroken" for kind in KINDS)
+                moved = evidence["resumed_attempts"] + evidence["migrations"]
+                restored = evidence["tokens_from_object"] + evidence["bytes_from_object"] + evidence["bytes_from_peer"]
+                claims = {
+                    "every unbroken answer moved to the other node": moved >= unbroken,
+                    "the other node restored KV cache": restored > 0,
+                }
+                if fault == "drain":
+                    shortest_s = min(undisturbed[kind]["remaining_s"] for kind in KINDS)
+                    claims["the notice was shorter than the rest of each answer"] = settings.notice_s < shortest_s
+                failed += [f"{system}, {fault}: it is not true that {claim}" for claim in claims if not claims[claim]]
+    return failed
+
+
+def paired_runs(results: Results, system: str, fault: str) -> list[tuple[Run, Run]]:
+    """Return a system's runs with this fault, each with the undisturbed run of its round."""
+    rounds = results.get(system, {}).values()
+    return [(runs[fault], runs[UNDISTURBED]) for runs in rounds if fault in runs and UNDISTURBED in runs]
+
+
+def verdict(figures: Mapping[str, Any], undisturbed: Mapping[str, Any]) -> str:
+    """Say what became of one answer."""
+    if figures["outcome"] == "failed":
+        return "fails"
+    survival = "continues" if figures["outcome"] == "unbroken" else "starts over"
+    if not figures.get("valid", True):
+        return f"{survival}, invalid"
+    return survival if figures["text"] == undisturbed["text"] else f"{survival}, text changes"
+
+
+def table_row(pairs: Sequence[tuple[Run, Run]]) -> list[str]:
+    """Return the verdict on each kind, and then the longest gap and the added time of each trial's worst answer."""
+    cells = []
+    for kind in KINDS:
+        verdicts = Counter(verdict(run[kind], undisturbed[kind]) for run, undisturbed in pairs)
+        counted = [f"{text} ({count} of {len(pairs)})" for text, count in verdicts.most_common()]
+        cells.append("; ".join(verdicts if len(verdicts) == 1 else counted))
+
+    gaps_s = []
+    added_s = []
+    for run, undisturbed in pairs:
+        if all(run[kind]["outcome"] != "failed" for kind in KINDS):
+            gaps_s.append(max(run[kind]["longest_gap_s"] for kind in KINDS))
+            added_s.append(max(run[kind]["remaining_s"] - undisturbed[kind]["remaining_s"] for kind in KINDS))
+    return [*cells, *(format_spread(spread(times_s), 1) if times_s else "" for times_s in (gaps_s, added_s))]
+
+
+def show(results: Results) -> None:
+    """Print the table for the README, then each answer's own times, and then the undisturbed runs."""
+    rows = []
+    detailed_rows = []
+    for fault, fault_name in FAULTS.items():
+        for system, name in SYSTEMS.items():
+            pairs = paired_runs(results, system, fault)
+            if pairs:
+                rows.append([fault_name, name, *table_row(pairs)])
+                detailed_rows.append([fault_name, name, *(_times_cell(pairs, kind) for kind in KINDS)])
+    print_table(["Fault", "System", *KINDS.values(), "Longest gap, s", "Added to the last token, s"], rows)
+    print_table(["Fault", "System", *(f"{name}: gap / added, s" for name in KINDS.values())], detailed_rows)
+
+    rows = []
+    for system, name in SYSTEMS.items():
+        copies = [runs[UNDISTURBED] for runs in results.get(system, {}).values() if UNDISTURBED in runs]
+        if copies:
+            times_s = [
+                spread(max(run[kind][figure] for kind in KINDS) for run in copies)
+                for figure in ("total_s", "remaining_s", "longest_gap_s")
+            ]
+            varying = [KINDS[kind] for kind in KINDS if len({run[kind]["text"] for run in copies}) > 1]
+            rows.append([name, *(format_spread(times, 1) for times in times_s), ", ".join(varying) or "none"])
+    header = ["Undisturbed", "Whole answer, s", "After the fault's token, s", "Longest gap, s"]
+    print_table([*header, "Texts that vary between rounds"], rows)
+
+
+def _times_cell(pairs: Sequence[tuple[Run, Run]], kind: str) -> str:
+    complete = [(run[kind], undisturbed[kind]) for run, undisturbed in pairs if run[kind]["outcome"] != "failed"]
+    if not complete:
+        return ""
+    gap_s = spread(figures["longest_gap_s"] for figures, _ in complete)
+    added_s = spread(figures["remaining_s"] - undisturbed["remaining_s"] for figures, undisturbed in complete)
+    return f"{format_spread(gap_s, 1)} / {format_spread(added_s, 1)}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
+    parser.add_argument("--rounds", nargs="+", type=int, default=[1, 2, 3], help="their numbers; default: 1 2 3")
+    settings, args = parse_flags(parser, Settings, SYSTEMS)
+    results = earlier_systems("failover", asdict(settings))
+    problems = asyncio.run(measure(schedule(args.systems, args.faults, args.rounds), settings, results))
+    show(results)
+    problems += failed_checks(settings, results)
+    if problems:
+        sys.exit("\n".join([*problems, "See reports/logs, and repeat a trial with --systems, --faults and --rounds."]))
+
+
+if __name__ == "__main__":
+    main()

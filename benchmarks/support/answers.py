@@ -1,0 +1,109 @@
+"""A chat client that sends its request again when the stream breaks, and the figures that describe what it saw."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import httpx2
+
+MAX_TRIES = 5
+_RETRY_DELAY_S = 0.1
+
+
+@dataclass
+class Answer:
+    """What a client received for one request, over all its tries. Times are from `time.perf_counter`.
+
+    A retry starts again at the first token, and its tokens are news only once they are beyond the earlier tries':
+
+        first try    1 2 3 x
+        second try           1 2 3 4 5
+        arrivals_s   1 2 3         4 5
+
+    Attributes:
+        sent_s: When the first try was sent.
+        arrivals_s: When the client first had one token, two tokens, and so on.
+        finished_s: When the last token of the complete answer arrived, or None if no try has completed.
+        text: The text of the latest try.
+        errors: Why each broken try ended.
+        served: Segue's account of how it served the answer, or empty for another server.
+    """
+
+    sent_s: float = field(default_factory=time.perf_counter)
+    arrivals_s: list[float] = field(default_factory=list)
+    finished_s: float | None = None
+    text: str = ""
+    errors: list[str] = field(default_factory=list)
+    served: Mapping[str, Any] = field(default_factory=dict)
+
+    def record(self, tokens: int, now_s: float) -> None:
+        """Note that the current try has delivered `tokens` tokens in total."""
+        self.arrivals_s += [now_s] * (tokens - len(self.arrivals_s))
+
+    @property
+    def outcome(self) -> Literal["unbroken", "retried", "failed"]:
+        if self.finished_s is None:
+            return "failed"
+        return "retried" if self.errors else "unbroken"
+
+    def longest_gap_s(self, after_tokens: int) -> float:
+        """Return a complete answer's longest wait for a new token, once it had `after_tokens` tokens."""
+        assert self.finished_s is not None
+        # A retry may be shorter than the broken try, and then its end is the only news.
+        times_s = [*self.arrivals_s[after_tokens - 1 :], self.finished_s]
+        return max(later - earlier for earlier, later in itertools.pairwise(times_s))
+
+    def remaining_s(self, after_tokens: int) -> float:
+        """Return the time from token number `after_tokens` to a complete answer's last token."""
+        assert self.finished_s is not None
+        return self.finished_s - self.arrivals_s[after_tokens - 1]
+
+
+class _BrokenStreamError(Exception):
+    """The server reported an error, or ended the stream before the answer was complete."""
+
+
+async def receive(
+    http: httpx2.AsyncClient, base_url: str, body: Mapping[str, object], answer: Answer, read_timeout_s: float
+) -> None:
+    """Stream a chat completion into `answer`. Try again if it breaks, or if nothing arrives for `read_timeout_s`."""
+    # Only the running count of tokens is reported alike by Segue, vLLM and Dynamo.
+    body = {**body, "stream": True, "stream_options": {"include_usage": True, "continuous_usage_stats": True}}
+    for _ in range(MAX_TRIES):
+        try:
+            async with http.stream("POST", f"{base_url}/chat/completions", json=body, timeout=read_timeout_s) as reply:
+                await _read(reply, answer)
+        except (httpx2.TransportError, _BrokenStreamError) as error:
+            answer.errors.append(f"{type(error).__name__}: {error}"[:120])
+            await asyncio.sleep(_RETRY_DELAY_S)
+        else:
+            return
+
+
+async def _read(reply: httpx2.Response, answer: Answer) -> None:
+    if reply.is_error:
+        raise _BrokenStreamError(f"HTTP {reply.status_code}: {(await reply.aread()).decode()}")
+    answer.text = ""
+    finish_reason = None
+    last_choice_s = None
+    async for line in reply.aiter_lines():
+        if not line.startswith("data: {"):
+            continue
+        event = json.loads(line.removeprefix("data: "))
+        if "error" in event:
+            raise _BrokenStreamError(event["error"])
+        answer.served = event.get("segue") or answer.served
+        for choice in event["choices"]:
+            last_choice_s = time.perf_counter()
+            answer.record(event["usage"]["completion_tokens"], last_choice_s)
+            answer.text += choice["delta"].get("content") or ""
+            finish_reason = choice.get("finish_reason") or finish_reason
+    if finish_reason not in ("stop", "length"):  # When vLLM shuts down, it ends its streams with "abort".
+        raise _BrokenStreamError(f"the stream ended with the finish reason {finish_reason}")
+    answer.finished_s = last_choice_s

@@ -1,0 +1,110 @@
+"""How the failover benchmark judges an answer: whether it survived, its longest gap, and the time that it lost."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import httpx2
+import pytest
+
+from benchmarks.failover import KINDS, Settings, describe, failed_checks, schedule, table_row
+from benchmarks.support import answers
+from benchmarks.support.answers import MAX_TRIES, Answer, receive
+
+FAULT_TOKENS = 2
+
+
+def answer_of(*tries: list[float], text: str = "same") -> Answer:
+    """Return the answer whose tries delivered a token at each of these times. All but the last try broke."""
+    answer = Answer(sent_s=0, finished_s=tries[-1][-1], text=text, errors=["broken"] * (len(tries) - 1))
+    for times_s in tries:
+        for tokens, time_s in enumerate(times_s, 1):
+            answer.record(tokens, time_s)
+    return answer
+
+
+def run_of(**changed: Answer) -> dict[str, Any]:
+    """Return a run in which every other answer gets one token a second."""
+    return {kind: describe(changed.get(kind, answer_of([1, 2, 3, 4])), FAULT_TOKENS) for kind in KINDS}
+
+
+def test_the_gap_is_the_longest_wait_after_the_fault() -> None:
+    answer = answer_of([1, 9, 12, 13])
+    assert answer.outcome == "unbroken"
+    assert answer.longest_gap_s(FAULT_TOKENS) == 3
+    assert answer.remaining_s(FAULT_TOKENS) == 4
+
+
+def test_the_gap_of_a_retry_lasts_until_a_token_that_the_client_did_not_have() -> None:
+    answer = answer_of([1, 2, 3], [5, 6, 7, 8, 9])
+    assert answer.outcome == "retried"
+    assert answer.longest_gap_s(FAULT_TOKENS) == 8 - 3
+    assert answer.remaining_s(FAULT_TOKENS) == 9 - 2
+
+
+def test_the_gap_of_a_retry_that_is_shorter_than_the_broken_try_lasts_until_its_end() -> None:
+    assert answer_of([1, 2, 3], [6, 7]).longest_gap_s(FAULT_TOKENS) == 7 - 3
+
+
+def test_a_row_has_each_kinds_verdict_and_the_worst_answers_times() -> None:
+    run = run_of(json=answer_of([1, 2], [4, 5, 6, 7]), seeded=answer_of([1, 2, 4, 5], text="other"))
+    assert table_row([(run, run_of())]) == ["continues", "starts over", "continues, text changes", "4.0", "3.0"]
+
+
+def test_a_row_counts_the_rounds_that_disagree_and_has_no_times_for_a_failure() -> None:
+    failed = run_of(plain=Answer(errors=["broken"]))
+    invalid = run_of()
+    invalid["json"]["valid"] = False
+    row = table_row([(failed, run_of()), (invalid, run_of())])
+    assert row[:2] == ["fails (1 of 2); continues (1 of 2)", "continues (1 of 2); continues, invalid (1 of 2)"]
+    assert row[3:] == ["1.0", "0.0"]
+
+
+def test_answers_that_could_finish_within_a_drains_notice_fail_the_checks() -> None:
+    drain = run_of() | {"evidence": {"resumed_attempts": 3, "bytes_from_peer": 1}}
+    results = {"segue": {"1": {"drain": drain, "undisturbed": run_of()}}}
+    assert failed_checks(Settings(notice_s=1), results) == []
+    (failure,) = failed_checks(Settings(notice_s=3), results)
+    assert "the notice was shorter" in failure
+
+
+def test_the_systems_alternate_and_each_round_begins_with_the_next() -> None:
+    trials = schedule(["a", "b", "c"], ["kill", "drain"], [1, 2])
+    assert "".join(system for _, _, system in trials) == "abcabc" + "bcabca"
+
+
+def token(number: int, text: str, finish_reason: str | None = None) -> dict[str, object]:
+    choice = {"delta": {"content": text}, "finish_reason": finish_reason}
+    return {"choices": [choice], "usage": {"completion_tokens": number}}
+
+
+async def receive_from(monkeypatch: pytest.MonkeyPatch, *replies: list[Mapping[str, object]]) -> Answer:
+    """Return the answer from a server that streams the next of these lists of events for each request."""
+    monkeypatch.setattr(answers, "_RETRY_DELAY_S", 0)
+    remaining = iter(replies)
+
+    def reply(_request: httpx2.Request) -> httpx2.Response:
+        return httpx2.Response(200, text="".join(f"data: {json.dumps(event)}\n\n" for event in next(remaining)))
+
+    answer = Answer()
+    async with httpx2.AsyncClient(transport=httpx2.MockTransport(reply)) as http:
+        await receive(http, "http://example.com/v1", {}, answer, read_timeout_s=5)
+    return answer
+
+
+@pytest.mark.parametrize("end", [[], [{"error": "lost"}], [token(1, "", "abort")]], ids=["cut", "error", "abort"])
+async def test_the_client_starts_over_after_an_incomplete_stream(
+    monkeypatch: pytest.MonkeyPatch, end: list[Mapping[str, object]]
+) -> None:
+    answer = await receive_from(monkeypatch, [token(1, "x"), *end], [token(1, "a"), token(3, "bc", "length")])
+    assert answer.outcome == "retried"
+    assert answer.text == "abc"
+    assert len(answer.arrivals_s) == 3
+
+
+async def test_an_answer_fails_when_every_try_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = await receive_from(monkeypatch, *[[token(1, "x")]] * MAX_TRIES)
+    assert answer.outcome == "failed"
+    assert len(answer.errors) == MAX_TRIES
