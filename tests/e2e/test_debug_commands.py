@@ -45,8 +45,9 @@ EXPECTED = {
 
 
 def shell_commands(markdown: str) -> list[str]:
-    """Return the commands in all `sh` code blocks and the further ones, with continuation lines joined."""
-    blocks = [*re.findall(r"^```sh\n(.*?)^```$", markdown, re.MULTILINE | re.DOTALL), FURTHER_COMMANDS.read_text()]
+    """Return the commands that call the services by hand and the further ones, with continuation lines joined."""
+    (section,) = re.findall(r"## Call the services by hand\n(.*?)### With a certificate", markdown, re.DOTALL)
+    blocks = [*re.findall(r"^```sh\n(.*?)^```$", section, re.MULTILINE | re.DOTALL), FURTHER_COMMANDS.read_text()]
     lines = (line.partition("# ")[0] for block in blocks for line in block.replace("\\\n", " ").splitlines())
     return [line for line in lines if line.strip()]
 

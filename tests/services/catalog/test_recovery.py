@@ -114,7 +114,8 @@ class Installation:
     async def follow(self, heading: str, exit_code: int = 0) -> str:
         """Run the commands under a heading of the runbook, and return their output."""
         text = runbook_section(heading).replace("TENANT", "acme").replace("OTHER_PREFIX", "other/")
-        commands = re.findall(r"^    (\S.*)$", text, re.MULTILINE)
+        blocks = re.findall(r"^```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+        commands = "".join(blocks).splitlines()
         assert commands, f"the runbook has no commands under {heading!r}"
         return "".join([await self.shell(command, exit_code) for command in commands])
 
