@@ -155,10 +155,10 @@ def verify(
     else:
         tables.print_faults(verification.faults)
         size = tables.format_size(verification.bytes)
-        typer.echo(f"{verification.chunks} chunks, {size} read, {len(verification.faults)} faults")
+        typer.echo(f"chunks checked: {verification.chunks}, read: {size}, faults: {len(verification.faults)}")
         if repair_result is not None:
             tables.print_removals(repair_result.collected, dry_run)
-            typer.echo(f"{len(repair_result.missing)} objects are lost")
+            typer.echo(f"lost objects: {len(repair_result.missing)}")
     if has_remaining_faults(verification, repair_result, dry_run):
         raise typer.Exit(1)
 

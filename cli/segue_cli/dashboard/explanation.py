@@ -16,7 +16,7 @@ It goes by these fields:
 from __future__ import annotations
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
-from segue_cli.decisions.records import decline_name, outcome_name, tier_name
+from segue_cli.decisions.records import decline_name, has_prediction, outcome_name, tier_name
 from segue_router.routing.pick import tie_limit_ms
 
 _PLACES = {
@@ -56,7 +56,11 @@ def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) 
     # First come the cases in which the router compared no workers.
     if any(pruned.reason == "not-preferred" for pruned in record.pruned):
         return f"{worker} had just computed this input, so it got the first offer."
+    if not has_prediction(chosen):
+        return f"{worker} got the first offer without a predicted TTFT."
     others = [candidate for candidate in record.ranked if candidate.worker != worker]
+    if others and not any(map(has_prediction, others)):
+        return f"{worker} took over the stream from {others[0].worker}, which was draining."
     if not others and all(candidate.tier == common_pb2.TIER_GPU for candidate in record.ranked):
         return f"{worker} was the only candidate with the prefix on its device, so the router looked no further."
     if not others:

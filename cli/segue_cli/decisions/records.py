@@ -61,6 +61,14 @@ def tier_name(message: common_pb2.Candidate | common_pb2.TierTokens) -> str:
     return _TIER_NAMES.get(message.tier, "unknown")
 
 
+def has_prediction(candidate: common_pb2.Candidate) -> bool:
+    """Return whether the router predicted a TTFT for this candidate.
+
+    It makes no prediction for a worker without heartbeats, or for the draining worker that a handover falls back to.
+    """
+    return candidate.ttft_ms > 0
+
+
 def parse_reason(name: str) -> ReasonFilter:
     """Parse `--reason`, which names an attempt's outcome or a worker's reason to decline. Empty text matches any.
 

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from segue.contracts.v1 import decisions_pb2
-from segue_cli.decisions.records import decline_name, format_time, outcome_name, tier_name
+from segue_cli.decisions.records import decline_name, format_time, has_prediction, outcome_name, tier_name
 from segue_cli.output import tier_label
 
 _MAX_UNWRAPPED_ID_CHARS = 41  # A longer id would squeeze the other columns.
@@ -102,7 +102,7 @@ def _candidates(record: decisions_pb2.DecisionRecord) -> Table:
             candidate.worker,
             tier_label(tier_name(candidate)),
             str(candidate.cached_tokens),
-            *(f"{value:.1f}" for value in (*terms_ms, candidate.ttft_ms)),
+            *(f"{value:.1f}" if has_prediction(candidate) else "-" for value in (*terms_ms, candidate.ttft_ms)),
         )
     return table
 

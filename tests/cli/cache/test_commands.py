@@ -202,7 +202,7 @@ async def test_verify_repair_removes_chunks_with_missing_objects(
     assert result["repair"]["collected"] == predicted["repair"]["collected"]
     assert set(await catalog.chunks()) == {chunks[0].hash}
     output = await segue("verify", "--facts-only", "--repair")
-    assert "0 faults" in output and "0 objects are lost" in output
+    assert "faults: 0" in output and "lost objects: 0" in output
 
 
 async def test_verify_repair_removes_chunks_without_a_parent(

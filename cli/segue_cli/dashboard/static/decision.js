@@ -91,7 +91,7 @@ function renderPlan(record, { withHeading }) {
     row.offered ? html("b", { title: "This candidate got an offer." }, `${row.worker} ✓`) : row.worker,
     row.prefix,
     bar(row.phases, longestMs),
-    duration(row.ttft_ms),
+    row.ttft_ms ? duration(row.ttft_ms) : "–", // Some candidates have no prediction.
   ]);
   const pruned = Object.entries(record.pruned).map(([reason, number]) => `${number} ${reason}`).join(", ");
   return html(
