@@ -27,8 +27,10 @@ def cli_variables(command: Any) -> set[str]:
 
 @pytest.fixture(scope="module")
 def variables() -> set[str]:
-    """The environment variables that the services and the CLI read."""
-    return known_variables(*SERVICES) | cli_variables(get_command(app))
+    """The environment variables that the services and the CLI read, and those that choose the benchmarks' device."""
+    engines_source = (REPO_ROOT / "tests/support/engines.py").read_text()
+    test_variables = set(re.findall(r'os\.environ\.get\("(SEGUE_TEST_\w+)"', engines_source))
+    return known_variables(*SERVICES) | cli_variables(get_command(app)) | test_variables
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

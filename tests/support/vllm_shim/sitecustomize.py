@@ -3,7 +3,7 @@
 The scripts `python-0.36` and `python-0.32` start an interpreter with this folder on its path, so every process of vLLM
 imports this file first. Triton's kernels run in its interpreter, which is fast enough for a tiny model. The 0.32
 environment has compiled CPU kernels for everything else. The makers' wheel has none, so it needs `shim_wheel` as well.
-docs/vllm.md says what this leaves untested.
+docs/testing.md says what this leaves untested.
 
 A test can add a `sitecustomize` of its own to PYTHONPATH. It runs after this one, and can use `shim_hooks`.
 """
