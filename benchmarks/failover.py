@@ -21,6 +21,7 @@ import asyncio
 import hashlib
 import json
 import signal
+import statistics
 import sys
 import time
 import traceback
@@ -81,8 +82,8 @@ class Settings:
     ram_bytes: str = "512MiB"
     vllm_args: str = ""  # vLLM is eager unless these say --no-enforce-eager.
     prompt_tokens: int = 768
-    answer_tokens: int = 300
-    fault_tokens: int = 200
+    answer_tokens: int = 250
+    fault_tokens: int = 160
     notice_s: float = 6.0  # From a drain's SIGTERM to its kill -9. The rest of an answer must take longer.
     silence_timeout_s: int = 5  # For the other systems. Segue keeps its default `heartbeat_expiry_s`, which is 5 s.
 
@@ -242,6 +243,7 @@ def describe(answer: Answer, fault_tokens: int) -> dict[str, Any]:
     if answer.finished_s is not None:
         figures |= {
             "text": hashlib.sha256(answer.text.encode()).hexdigest()[:8],
+            "prompt_tokens": answer.prompt_tokens,
             "tokens": len(answer.arrivals_s),
             "total_s": round(answer.finished_s - answer.sent_s, 2),
             "remaining_s": round(answer.remaining_s(fault_tokens), 2),
@@ -376,39 +378,44 @@ def verdict(figures: Mapping[str, Any], undisturbed: Mapping[str, Any]) -> str:
         return "fails"
     survival = "continues" if figures["outcome"] == "unbroken" else "starts over"
     if not figures.get("valid", True):
-        return f"{survival}, invalid"
-    return survival if figures["text"] == undisturbed["text"] else f"{survival}, text changes"
+        return f"{survival} but is invalid"
+    return survival if figures["text"] == undisturbed["text"] else f"{survival} with other text"
+
+
+def lost_times_s(pairs: Sequence[tuple[Run, Run]], kind: str) -> tuple[list[float], list[float]]:
+    """Return one kind's longest gap, and the time added to its last token, in each round in which it completed."""
+    complete = [(run[kind], undisturbed[kind]) for run, undisturbed in pairs if run[kind]["outcome"] != "failed"]
+    gaps_s = [figures["longest_gap_s"] for figures, _ in complete]
+    added_s = [figures["remaining_s"] - undisturbed["remaining_s"] for figures, undisturbed in complete]
+    return gaps_s, added_s
 
 
 def table_row(pairs: Sequence[tuple[Run, Run]]) -> list[str]:
-    """Return the verdict on each kind, and then the longest gap and the added time of each trial's worst answer."""
+    """Return each kind's verdict with its longest gap, and then the added times of all kinds. Times are medians."""
     cells = []
+    added = []
     for kind in KINDS:
         verdicts = Counter(verdict(run[kind], undisturbed[kind]) for run, undisturbed in pairs)
         counted = [f"{text} ({count} of {len(pairs)})" for text, count in verdicts.most_common()]
-        cells.append("; ".join(verdicts if len(verdicts) == 1 else counted))
-
-    gaps_s = []
-    added_s = []
-    for run, undisturbed in pairs:
-        if all(run[kind]["outcome"] != "failed" for kind in KINDS):
-            gaps_s.append(max(run[kind]["longest_gap_s"] for kind in KINDS))
-            added_s.append(max(run[kind]["remaining_s"] - undisturbed[kind]["remaining_s"] for kind in KINDS))
-    return [*cells, *(format_spread(spread(times_s), 1) if times_s else "" for times_s in (gaps_s, added_s))]
+        cell = " or ".join(verdicts if len(verdicts) == 1 else counted)
+        gaps_s, added_s = lost_times_s(pairs, kind)
+        cells.append(f"{cell}, gap {statistics.median(gaps_s):.1f} s" if gaps_s else cell)
+        added.append(f"{statistics.median(added_s):.1f}" if added_s else "never")
+    return [*cells, " / ".join(added)]
 
 
 def show(results: Results) -> None:
-    """Print the table for the README, then each answer's own times, and then the undisturbed runs."""
+    """Print the table for the README, then the ranges of its times, and then the undisturbed runs."""
     rows = []
-    detailed_rows = []
+    ranges = []
     for fault, fault_name in FAULTS.items():
         for system, name in SYSTEMS.items():
             pairs = paired_runs(results, system, fault)
             if pairs:
                 rows.append([fault_name, name, *table_row(pairs)])
-                detailed_rows.append([fault_name, name, *(_times_cell(pairs, kind) for kind in KINDS)])
-    print_table(["Fault", "System", *KINDS.values(), "Longest gap, s", "Added to the last token, s"], rows)
-    print_table(["Fault", "System", *(f"{name}: gap / added, s" for name in KINDS.values())], detailed_rows)
+                ranges.append([fault_name, name, *(_ranges_cell(pairs, kind) for kind in KINDS)])
+    print_table(["Fault", "System", *KINDS.values(), "Added to the last token, s (plain / JSON / seeded)"], rows)
+    print_table(["Fault", "System", *(f"{name}: gap / added, s" for name in KINDS.values())], ranges)
 
     rows = []
     for system, name in SYSTEMS.items():
@@ -424,13 +431,8 @@ def show(results: Results) -> None:
     print_table([*header, "Texts that vary between rounds"], rows)
 
 
-def _times_cell(pairs: Sequence[tuple[Run, Run]], kind: str) -> str:
-    complete = [(run[kind], undisturbed[kind]) for run, undisturbed in pairs if run[kind]["outcome"] != "failed"]
-    if not complete:
-        return ""
-    gap_s = spread(figures["longest_gap_s"] for figures, _ in complete)
-    added_s = spread(figures["remaining_s"] - undisturbed["remaining_s"] for figures, undisturbed in complete)
-    return f"{format_spread(gap_s, 1)} / {format_spread(added_s, 1)}"
+def _ranges_cell(pairs: Sequence[tuple[Run, Run]], kind: str) -> str:
+    return " / ".join(format_spread(spread(times_s), 1) for times_s in lost_times_s(pairs, kind) if times_s)
 
 
 def main() -> None:

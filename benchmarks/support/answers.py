@@ -30,6 +30,7 @@ class Answer:
         sent_s: When the first try was sent.
         arrivals_s: When the client first had one token, two tokens, and so on.
         finished_s: When the last token of the complete answer arrived, or None if no try has completed.
+        prompt_tokens: The server's count of the prompt's tokens.
         text: The text of the latest try.
         errors: Why each broken try ended.
         served: Segue's account of how it served the answer, or empty for another server.
@@ -38,6 +39,7 @@ class Answer:
     sent_s: float = field(default_factory=time.perf_counter)
     arrivals_s: list[float] = field(default_factory=list)
     finished_s: float | None = None
+    prompt_tokens: int = 0
     text: str = ""
     errors: list[str] = field(default_factory=list)
     served: Mapping[str, Any] = field(default_factory=dict)
@@ -102,6 +104,7 @@ async def _read(reply: httpx2.Response, answer: Answer) -> None:
         for choice in event["choices"]:
             last_choice_s = time.perf_counter()
             answer.record(event["usage"]["completion_tokens"], last_choice_s)
+            answer.prompt_tokens = event["usage"]["prompt_tokens"]
             answer.text += choice["delta"].get("content") or ""
             finish_reason = choice.get("finish_reason") or finish_reason
     if finish_reason not in ("stop", "length"):  # When vLLM shuts down, it ends its streams with "abort".

@@ -48,18 +48,26 @@ def test_the_gap_of_a_retry_that_is_shorter_than_the_broken_try_lasts_until_its_
     assert answer_of([1, 2, 3], [6, 7]).longest_gap_s(FAULT_TOKENS) == 7 - 3
 
 
-def test_a_row_has_each_kinds_verdict_and_the_worst_answers_times() -> None:
+def test_a_row_has_each_kinds_verdict_and_gap_and_the_time_added_to_its_last_token() -> None:
     run = run_of(json=answer_of([1, 2], [4, 5, 6, 7]), seeded=answer_of([1, 2, 4, 5], text="other"))
-    assert table_row([(run, run_of())]) == ["continues", "starts over", "continues, text changes", "4.0", "3.0"]
+    assert table_row([(run, run_of())]) == [
+        "continues, gap 1.0 s",
+        "starts over, gap 4.0 s",
+        "continues with other text, gap 2.0 s",
+        "0.0 / 3.0 / 1.0",
+    ]
 
 
 def test_a_row_counts_the_rounds_that_disagree_and_has_no_times_for_a_failure() -> None:
     failed = run_of(plain=Answer(errors=["broken"]))
-    invalid = run_of()
+    invalid = run_of(plain=Answer(errors=["broken"]))
     invalid["json"]["valid"] = False
-    row = table_row([(failed, run_of()), (invalid, run_of())])
-    assert row[:2] == ["fails (1 of 2); continues (1 of 2)", "continues (1 of 2); continues, invalid (1 of 2)"]
-    assert row[3:] == ["1.0", "0.0"]
+    assert table_row([(failed, run_of()), (invalid, run_of())]) == [
+        "fails",
+        "continues (1 of 2) or continues but is invalid (1 of 2), gap 1.0 s",
+        "continues, gap 1.0 s",
+        "never / 0.0 / 0.0",
+    ]
 
 
 def test_answers_that_could_finish_within_a_drains_notice_fail_the_checks() -> None:
@@ -77,7 +85,7 @@ def test_the_systems_alternate_and_each_round_begins_with_the_next() -> None:
 
 def token(number: int, text: str, finish_reason: str | None = None) -> dict[str, object]:
     choice = {"delta": {"content": text}, "finish_reason": finish_reason}
-    return {"choices": [choice], "usage": {"completion_tokens": number}}
+    return {"choices": [choice], "usage": {"prompt_tokens": 1, "completion_tokens": number}}
 
 
 async def receive_from(monkeypatch: pytest.MonkeyPatch, *replies: list[Mapping[str, object]]) -> Answer:
