@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import httpx2
@@ -88,7 +88,7 @@ def token(number: int, text: str, finish_reason: str | None = None) -> dict[str,
     return {"choices": [choice], "usage": {"prompt_tokens": 1, "completion_tokens": number}}
 
 
-async def receive_from(monkeypatch: pytest.MonkeyPatch, *replies: list[Mapping[str, object]]) -> Answer:
+async def receive_from(monkeypatch: pytest.MonkeyPatch, *replies: Sequence[Mapping[str, object]]) -> Answer:
     """Return the answer from a server that streams the next of these lists of events for each request."""
     monkeypatch.setattr(answers, "_RETRY_DELAY_S", 0)
     remaining = iter(replies)
