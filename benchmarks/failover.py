@@ -8,10 +8,11 @@ KV cache. Dynamo and vllm-router get those from LMCache. Each trial starts one s
    answer. Node 1 then returns, and has seen none of them.
 3. When every answer has `fault_tokens`, node 0 is killed, falls silent or is drained.
 4. The client sends a request again if its stream breaks, until all answers are complete.
+5. Node 1 gives the same answers again, undisturbed.
 
-After a system's first trial of a round, node 1 gives the same answers undisturbed. The time that a fault adds is the
-difference between the two runs, from token number `fault_tokens` to the last one. docs/benchmarks.md explains each
-system's settings. The report is saved after each trial, and a later run replaces only the trials that it repeats.
+The time that a fault adds is the difference between the two runs, from token number `fault_tokens` to the last one.
+docs/benchmarks.md explains each system's settings. The report is saved after each trial, and a later run replaces only
+the trials that it repeats.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ Body = dict[str, Any]
 Run = dict[str, Any]
 """The figures of each kind of answer in one run, and the `evidence` of the path that they took."""
 Results = dict[str, dict[str, dict[str, Run]]]
-"""The runs by system, by the round's number, and by fault or `UNDISTURBED`."""
+"""The runs by system, by the round's number, and by fault. Each has its undisturbed copy under `UNDISTURBED`."""
 
 
 @dataclass(frozen=True)
@@ -293,18 +294,18 @@ async def start_trial(system: str, settings: Settings, log_name: str) -> AsyncIt
                 fleet.signal_all(signal.SIGKILL)  # Nothing needs saving, and a graceful stop takes time.
 
 
-async def run_trial(system: str, fault: str, settings: Settings, runs: dict[str, Run], log_name: str) -> None:
-    """Add a fault's run to the `runs` of a round, and also the undisturbed run if the round has none yet."""
+async def run_trial(system: str, fault: str, settings: Settings, log_name: str) -> Run:
+    """Return a fault's run, with the undisturbed one that followed it."""
     start_s = time.monotonic()
     async with start_trial(system, settings, log_name) as trial:
         started_s = time.monotonic()
         await trial.prepare()
         progress(f"  started in {started_s - start_s:.0f} s, and prepared in {time.monotonic() - started_s:.0f} s")
-        runs[fault] = await trial.run_with_fault(fault)
-        progress(f"  {fault}: {json.dumps(runs[fault])}")
-        if UNDISTURBED not in runs:
-            runs[UNDISTURBED] = await trial.run_undisturbed()
-            progress(f"  {UNDISTURBED}: {json.dumps(runs[UNDISTURBED])}")
+        run = await trial.run_with_fault(fault)
+        progress(f"  {fault}: {json.dumps(run)}")
+        undisturbed = await trial.run_undisturbed()
+        progress(f"  {UNDISTURBED}: {json.dumps(undisturbed)}")
+    return run | {UNDISTURBED: undisturbed}
 
 
 def schedule(systems: Sequence[str], faults: Sequence[str], rounds: Sequence[int]) -> list[tuple[int, str, str]]:
@@ -323,7 +324,8 @@ async def measure(trials: Sequence[tuple[int, str, str]], settings: Settings, re
     """Add the trials to `results`, and return the problems.
 
     An answer that fails after the fault is a result. Any other error spoils its trial, which is then recorded under
-    `spoiled` and repeated once, because the remaining trials should not be lost to it.
+    `spoiled` and repeated once, because the remaining trials should not be lost to it. It still counts as a problem,
+    since the system itself may have caused it.
     """
     problems = []
     for number, fault, system in trials:
@@ -333,15 +335,14 @@ async def measure(trials: Sequence[tuple[int, str, str]], settings: Settings, re
         for log_name in (f"failover-{name}", f"failover-{name}-again"):
             progress(f"round {number}, {FAULTS[fault]}: {SYSTEMS[system]}")
             try:
-                await run_trial(system, fault, settings, runs, log_name)
+                runs[fault] = await run_trial(system, fault, settings, log_name)
                 break
             except Exception as error:
                 traceback.print_exc()
                 runs.setdefault("spoiled", {}).setdefault(fault, []).append(repr(error)[:300])
+                problems.append(f"{name} was spoiled by {error!r}")
             finally:
                 save_report("failover", {"settings": asdict(settings), "systems": results})
-        else:
-            problems.append(f"{name} was spoiled twice")
     return problems
 
 
@@ -367,9 +368,9 @@ def failed_checks(settings: Settings, results: Results) -> list[str]:
 
 
 def paired_runs(results: Results, system: str, fault: str) -> list[tuple[Run, Run]]:
-    """Return a system's runs with this fault, each with the undisturbed run of its round."""
+    """Return a system's runs with this fault, each with its undisturbed copy."""
     rounds = results.get(system, {}).values()
-    return [(runs[fault], runs[UNDISTURBED]) for runs in rounds if fault in runs and UNDISTURBED in runs]
+    return [(runs[fault], runs[fault][UNDISTURBED]) for runs in rounds if fault in runs]
 
 
 def verdict(figures: Mapping[str, Any], undisturbed: Mapping[str, Any]) -> str:
@@ -419,7 +420,7 @@ def show(results: Results) -> None:
 
     rows = []
     for system, name in SYSTEMS.items():
-        copies = [runs[UNDISTURBED] for runs in results.get(system, {}).values() if UNDISTURBED in runs]
+        copies = [undisturbed for fault in FAULTS for _, undisturbed in paired_runs(results, system, fault)]
         if copies:
             times_s = [
                 spread(max(run[kind][figure] for kind in KINDS) for run in copies)
@@ -428,7 +429,7 @@ def show(results: Results) -> None:
             varying = [KINDS[kind] for kind in KINDS if len({run[kind]["text"] for run in copies}) > 1]
             rows.append([name, *(format_spread(times, 1) for times in times_s), ", ".join(varying) or "none"])
     header = ["Undisturbed", "Whole answer, s", "After the fault's token, s", "Longest gap, s"]
-    print_table([*header, "Texts that vary between rounds"], rows)
+    print_table([*header, "Texts that vary between trials"], rows)
 
 
 def _ranges_cell(pairs: Sequence[tuple[Run, Run]], kind: str) -> str:

@@ -295,12 +295,12 @@ async def vllm_fleet(
     lmcache: bool,
     router_arguments: Sequence[str] = (),
 ) -> AsyncIterator[Fleet]:
-    """Run vLLM with a worker's settings and grace. With `lmcache`, each node has a cache of `ram_bytes`."""
+    """Run vLLM with a worker's settings. With `lmcache`, each node has a cache of `ram_bytes`."""
     worker = WorkerSettings.model_validate({**settings, "vllm_python": LMCACHE_PYTHON} if lmcache else settings)
 
     def engine(port: int, connector: Sequence[str]) -> ChildSpec:
         # The router has the workers tokenize each prompt. Without that endpoint, it routes by load alone.
-        arguments = ("--enable-scale-out", "--shutdown-timeout", str(int(worker.shutdown_grace_s)), *connector)
+        arguments = ("--enable-scale-out", *connector)
         return plain_vllm(http, folder, served_name(model), worker, port, arguments)
 
     fleet = VllmFleet(http, sink)

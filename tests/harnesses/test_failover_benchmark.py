@@ -72,7 +72,7 @@ def test_a_row_counts_the_rounds_that_disagree_and_has_no_times_for_a_failure() 
 
 def test_answers_that_could_finish_within_a_drains_notice_fail_the_checks() -> None:
     drain = run_of() | {"evidence": {"resumed_attempts": 3, "bytes_from_peer": 1}}
-    results = {"segue": {"1": {"drain": drain, "undisturbed": run_of()}}}
+    results = {"segue": {"1": {"drain": drain | {"undisturbed": run_of()}}}}
     assert failed_checks(Settings(notice_s=1), results) == []
     (failure,) = failed_checks(Settings(notice_s=3), results)
     assert "the notice was shorter" in failure
