@@ -38,7 +38,7 @@ segue_worker_evicted_pages_total{{reason="window"}} 7
 segue_worker_tier_transferred_bytes_total{{direction="write",tier="ssd"}} {written:e}
 segue_worker_tier_transferred_bytes_total{{direction="read",tier="ssd"}} {3 * written}
 segue_worker_checkpoint_durable_total{{outcome="published"}} {durable}
-segue_worker_checkpoint_durable_total{{outcome="already_durable"}} 1
+segue_worker_checkpoint_durable_total{{outcome="already_durable"}} {2 * durable}
 """)
 
 

@@ -53,7 +53,7 @@ class WorkerUsage:
         total_pages: The capacity in pages, by layer group.
         evicted_pages: The pages that were evicted meanwhile, by reason.
         written_bytes: The bytes that were written meanwhile, by tier.
-        durable_chunks: The chunks whose checkpoints ended in the object store.
+        durable_chunks: The chunks that the worker uploaded and published. Any that were stored already do not count.
         overlapped_chunks: Those of them that were durable by the end of the answer, and so were saved during inference.
     """
 
@@ -78,8 +78,8 @@ class WorkerUsage:
             total_pages=dict(total),
             evicted_pages=dict(growth(settled, "evicted_pages_total", "reason")),
             written_bytes=dict(growth(settled, "tier_transferred_bytes_total", "tier", direction="write")),
-            durable_chunks=growth(settled, "checkpoint_durable_total", "outcome").total(),
-            overlapped_chunks=growth(at_end, "checkpoint_durable_total", "outcome").total(),
+            durable_chunks=growth(settled, "checkpoint_durable_total", "outcome")["published"],
+            overlapped_chunks=growth(at_end, "checkpoint_durable_total", "outcome")["published"],
         )
 
 
