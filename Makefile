@@ -27,7 +27,7 @@ Every day (ARGS passes options on, as in make up ARGS="--workers 3")
                      or one folder of tests, such as test-routing or test-e2e.
   lint, format       Check or fix style. Lint also checks types, imports and protos.
   sim                Run the fault simulator (ARGS="run router-loss").
-  bench              Compare Segue with vLLM and llama.cpp, or run one benchmark (NAME=...).
+  bench              Compare failover with Dynamo and vllm-router, or run one benchmark (NAME=...).
 Build
   images, dist       Build the container images, or a release's wheel, chart and manifests.
   site, serve-site   Build the documentation site, or build and serve it.
