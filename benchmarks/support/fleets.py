@@ -85,7 +85,8 @@ class Fleet(ABC):
         """Keep new requests away from an idle node, until `show` is called."""
 
     @abstractmethod
-    async def show(self, node: int) -> None: ...
+    async def show(self, node: int) -> None:
+        """Let the router send requests to a hidden node again."""
 
     @abstractmethod
     async def counters(self) -> Counter[str]:
