@@ -505,4 +505,5 @@ async def test_a_prefix_is_reported_as_in_flight_then_cached_then_evicted(driver
     if isinstance(engine, VllmEngine):
         assert evicted.keys() == {"unknown"} and evicted["unknown"] > 0
     else:
-        assert evicted["pressure"] > 0 == evicted["capacity"]
+        assert evicted["pressure"] > 0
+        assert evicted["capacity"] == 0
