@@ -138,7 +138,8 @@ class Trial:
         fleet.signal_node(LOST_NODE, signal.SIGKILL)
         evidence = await fleet.node_counters(SURVIVOR) - counters_before
         for answer in answers.values():  # Only Segue's responses list their attempts.
-            evidence.update("resumed_attempts" for _ in answer.served.get("attempt_details", [])[1:])
+            later_attempts = answer.served.get("attempt_details", [])[1:]
+            evidence += Counter(resumed_attempts=len(later_attempts))
         return self._describe(answers) | {"tokens_at_fault": tokens_at_fault, "evidence": dict(evidence)}
 
     async def run_undisturbed(self) -> Run:

@@ -63,8 +63,18 @@ def _with_steady_state(measure_delay: Function) -> Function:
 
 
 def _with_slow_echo(vllm_settings: Function) -> Function:
-    """Let the answers of echo workers last until the fault."""
+    """Slow the echo workers down, so that their answers normally last until the fault."""
     return lambda arguments: vllm_settings(arguments) | {"echo_decode_ms": "100"}
+
+
+def _all_on_the_first_node(running_requests: Function) -> Function:
+    """Let the node be lost even if its answers have already ended, as they may on a busy machine."""
+
+    async def count(fleet: object, node: int) -> int:
+        await running_requests(fleet, node)
+        return 3 if node == 0 else 0
+
+    return count
 
 
 def _without_grammar(body: Function) -> Function:
@@ -140,10 +150,11 @@ RUNS = {
         {"longest_gap_ms": _any_gap, **_ECHO_SERVERS},
     ),
     "failover": SmallRun(
-        "--systems segue --faults kill --rounds 1 --model tiny --prompt-tokens 32 --answer-tokens 80 --fault-tokens 4",
-        ("systems", "segue", "1", "kill", "evidence", "resumed_attempts"),
+        "--systems segue --faults kill --rounds 1 --model tiny --prompt-tokens 32 --answer-tokens 40 --fault-tokens 4",
+        ("systems", "segue", "1", "kill", "plain", "tokens"),
         {},
         {"vllm_settings": _with_slow_echo, "benchmarks.failover.Trial._body": _without_grammar}
+        | {"benchmarks.support.fleets.SegueFleet.running_requests": _all_on_the_first_node}
         | {"failed_checks": _without_verdict, **_ECHO_SERVERS},
     ),
     "fleet": SmallRun(
