@@ -22,7 +22,6 @@ import asyncio
 import hashlib
 import json
 import signal
-import statistics
 import sys
 import time
 import traceback
@@ -52,7 +51,8 @@ from tests.support.prompts import PromptGenerator
 SYSTEMS = {"segue": "Segue", "dynamo": "Dynamo + LMCache", "vllm-router": "vllm-router + LMCache"}
 FAULTS = {"kill": "kill -9", "silence": "Silent node", "drain": "Drain"}
 UNDISTURBED = "undisturbed"
-KINDS = {"plain": "Plain", "json": "JSON schema", "seeded": "Seeded"}
+KINDS = {"plain": "Plain", "json": "JSON", "seeded": "Seeded"}
+OUTCOMES = {"unbroken": "continues", "retried": "starts over", "failed": "fails"}
 
 LOST_NODE = 0
 SURVIVOR = 1
@@ -374,14 +374,20 @@ def paired_runs(results: Results, system: str, fault: str) -> list[tuple[Run, Ru
     return [(runs[fault], runs[fault][UNDISTURBED]) for runs in rounds if fault in runs]
 
 
-def verdict(figures: Mapping[str, Any], undisturbed: Mapping[str, Any]) -> str:
-    """Say what became of one answer."""
-    if figures["outcome"] == "failed":
-        return "fails"
-    survival = "continues" if figures["outcome"] == "unbroken" else "starts over"
-    if not figures.get("valid", True):
-        return f"{survival} but is invalid"
-    return survival if figures["text"] == undisturbed["text"] else f"{survival} with other text"
+def verdict(pairs: Sequence[tuple[Run, Run]], kind: str) -> str:
+    """Say what became of one kind of answer. Whatever happened in only some rounds is followed by its count."""
+    findings = Counter[str]()
+    for run, undisturbed in pairs:
+        figures = run[kind]
+        findings[OUTCOMES[figures["outcome"]]] += 1
+        if figures["outcome"] == "failed":
+            continue
+        if not figures.get("valid", True):
+            findings["invalid"] += 1
+        elif figures["text"] != undisturbed[kind]["text"]:
+            findings["other text"] += 1
+    rounds = len(pairs)
+    return ", ".join(text if count == rounds else f"{text} in {count} of {rounds}" for text, count in findings.items())
 
 
 def lost_times_s(pairs: Sequence[tuple[Run, Run]], kind: str) -> tuple[list[float], list[float]]:
@@ -392,49 +398,46 @@ def lost_times_s(pairs: Sequence[tuple[Run, Run]], kind: str) -> tuple[list[floa
     return gaps_s, added_s
 
 
-def table_row(pairs: Sequence[tuple[Run, Run]]) -> list[str]:
-    """Return each kind's verdict with its longest gap, and then the added times of all kinds. Times are medians."""
-    cells = []
-    added = []
-    for kind in KINDS:
-        verdicts = Counter(verdict(run[kind], undisturbed[kind]) for run, undisturbed in pairs)
-        counted = [f"{text} ({count} of {len(pairs)})" for text, count in verdicts.most_common()]
-        cell = " or ".join(verdicts if len(verdicts) == 1 else counted)
-        gaps_s, added_s = lost_times_s(pairs, kind)
-        cells.append(f"{cell}, gap {statistics.median(gaps_s):.1f} s" if gaps_s else cell)
-        added.append(f"{statistics.median(added_s):.1f}" if added_s else "never")
-    return [*cells, " / ".join(added)]
+def summary_cell(pairs: Sequence[tuple[Run, Run]], kind: str) -> str:
+    """Return the verdict with the median gap and the median added time, such as `continues: 1.2 s, +1.8 s`."""
+    gaps_s, added_s = lost_times_s(pairs, kind)
+    if not gaps_s:
+        return verdict(pairs, kind)
+    return f"{verdict(pairs, kind)}: {spread(gaps_s)['median']:.1f} s, {spread(added_s)['median']:+.1f} s"
+
+
+def ranges_cell(pairs: Sequence[tuple[Run, Run]], kind: str) -> str:
+    """Return the gap and the added time, each with its range."""
+    return " / ".join(format_spread(spread(times_s), 1) for times_s in lost_times_s(pairs, kind) if times_s)
 
 
 def show(results: Results) -> None:
     """Print the table for the README, then the ranges of its times, and then the undisturbed runs."""
-    rows = []
-    ranges = []
-    for fault, fault_name in FAULTS.items():
-        for system, name in SYSTEMS.items():
-            pairs = paired_runs(results, system, fault)
-            if pairs:
-                rows.append([fault_name, name, *table_row(pairs)])
-                ranges.append([fault_name, name, *(_ranges_cell(pairs, kind) for kind in KINDS)])
-    print_table(["Fault", "System", *KINDS.values(), "Added to the last token, s (plain / JSON / seeded)"], rows)
-    print_table(["Fault", "System", *(f"{name}: gap / added, s" for name in KINDS.values())], ranges)
+    for cell in (summary_cell, ranges_cell):
+        rows = []
+        for fault, fault_name in FAULTS.items():
+            for kind, kind_name in KINDS.items():
+                cells = [cell(paired_runs(results, system, fault), kind) for system in SYSTEMS]
+                rows.append([fault_name, kind_name, *cells])
+        print_table(["Fault", "Answer", *SYSTEMS.values()], rows)
 
     rows = []
     for system, name in SYSTEMS.items():
         copies = [undisturbed for fault in FAULTS for _, undisturbed in paired_runs(results, system, fault)]
         if copies:
-            times_s = [
-                spread(max(run[kind][figure] for kind in KINDS) for run in copies)
-                for figure in ("total_s", "remaining_s", "longest_gap_s")
-            ]
-            varying = [KINDS[kind] for kind in KINDS if len({run[kind]["text"] for run in copies}) > 1]
-            rows.append([name, *(format_spread(times, 1) for times in times_s), ", ".join(varying) or "none"])
+            rows.append([name, *_undisturbed_cells(copies)])
     header = ["Undisturbed", "Whole answer, s", "After the fault's token, s", "Longest gap, s"]
     print_table([*header, "Texts that vary between trials"], rows)
 
 
-def _ranges_cell(pairs: Sequence[tuple[Run, Run]], kind: str) -> str:
-    return " / ".join(format_spread(spread(times_s), 1) for times_s in lost_times_s(pairs, kind) if times_s)
+def _undisturbed_cells(copies: Sequence[Run]) -> list[str]:
+    """Return the times of each run's slowest answer, and the kinds whose text was not the same in all runs."""
+    cells = []
+    for figure in ("total_s", "remaining_s", "longest_gap_s"):
+        times_s = [max(run[kind][figure] for kind in KINDS) for run in copies]
+        cells.append(format_spread(spread(times_s), 1))
+    varying = [KINDS[kind] for kind in KINDS if len({run[kind]["text"] for run in copies}) > 1]
+    return [*cells, ", ".join(varying) or "none"]
 
 
 def main() -> None:

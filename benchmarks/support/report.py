@@ -66,7 +66,7 @@ def save_report(name: str, results: Mapping[str, object]) -> str:
         "commands": [*_earlier_commands, _command(name)],
         "results": results,
     }
-    text = _NUMBERS.sub(lambda numbers: json.dumps(json.loads(numbers[0])), json.dumps(report, indent=2))
+    text = _NUMBERS.sub(lambda numbers: json.dumps(json.loads(numbers[0])), json.dumps(report, indent=1))
     REPORTS.mkdir(exist_ok=True)
     partial = REPORTS / f"{name}.partial"
     partial.write_text(text + "\n")

@@ -9,7 +9,7 @@ from typing import Any
 import httpx2
 import pytest
 
-from benchmarks.failover import KINDS, Settings, describe, failed_checks, schedule, table_row
+from benchmarks.failover import KINDS, Settings, describe, failed_checks, schedule, summary_cell
 from benchmarks.support import answers
 from benchmarks.support.answers import MAX_TRIES, Answer, receive
 
@@ -48,25 +48,23 @@ def test_the_gap_of_a_retry_that_is_shorter_than_the_broken_try_lasts_until_its_
     assert answer_of([1, 2, 3], [6, 7]).longest_gap_s(FAULT_TOKENS) == 7 - 3
 
 
-def test_a_row_has_each_kinds_verdict_and_gap_and_the_time_added_to_its_last_token() -> None:
+def test_a_cell_has_the_verdict_the_gap_and_the_time_added_to_the_last_token() -> None:
     run = run_of(json=answer_of([1, 2], [4, 5, 6, 7]), seeded=answer_of([1, 2, 4, 5], text="other"))
-    assert table_row([(run, run_of())]) == [
-        "continues, gap 1.0 s",
-        "starts over, gap 4.0 s",
-        "continues with other text, gap 2.0 s",
-        "0.0 / 3.0 / 1.0",
+    assert [summary_cell([(run, run_of())], kind) for kind in KINDS] == [
+        "continues: 1.0 s, +0.0 s",
+        "starts over: 4.0 s, +3.0 s",
+        "continues, other text: 2.0 s, +1.0 s",
     ]
 
 
-def test_a_row_counts_the_rounds_that_disagree_and_has_no_times_for_a_failure() -> None:
+def test_a_cell_counts_the_rounds_that_disagree_and_has_no_times_for_a_failure() -> None:
     failed = run_of(plain=Answer(errors=["broken"]))
     invalid = run_of(plain=Answer(errors=["broken"]))
     invalid["json"]["valid"] = False
-    assert table_row([(failed, run_of()), (invalid, run_of())]) == [
+    assert [summary_cell([(failed, run_of()), (invalid, run_of())], kind) for kind in KINDS] == [
         "fails",
-        "continues (1 of 2) or continues but is invalid (1 of 2), gap 1.0 s",
-        "continues, gap 1.0 s",
-        "never / 0.0 / 0.0",
+        "continues, invalid in 1 of 2: 1.0 s, +0.0 s",
+        "continues: 1.0 s, +0.0 s",
     ]
 
 
