@@ -26,8 +26,9 @@ from benchmarks.support.flags import parse_flags
 from benchmarks.support.llama_cpp import convert, llama_server
 from benchmarks.support.plots import Bar, Panel, plot
 from benchmarks.support.report import earlier_systems, progress, save_report, spread
-from benchmarks.support.servers import log_file, plain_vllm, segue_cluster, wait_for_checkpoints
+from benchmarks.support.servers import log_file, plain_vllm, segue_cluster
 from benchmarks.support.streams import TIMEOUT_S, Client, decode_rate, http_client
+from segue_cli.demo.worker_metrics import wait_until_idle
 from segue_cli.embedded.children import Child, Supervisor
 from segue_cli.embedded.cluster import WorkerHandle
 from segue_cli.embedded.models import DEMO_MODEL, default_cache, served_name
@@ -118,7 +119,7 @@ class Server:
 
     async def settle(self) -> None:
         if self.worker:
-            await wait_for_checkpoints(self.worker)
+            await wait_until_idle(self.worker)
 
 
 async def start(

@@ -21,11 +21,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from benchmarks.support.report import format_spread, print_table, spread, write_report
-from benchmarks.support.servers import plain_vllm, wait_for_checkpoints
+from benchmarks.support.servers import plain_vllm
 from benchmarks.support.streams import Client, Stream, decode_rate
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.service.machine import usable_cores
 from segue_cli.demo.admin_client import read_metric
+from segue_cli.demo.worker_metrics import wait_until_idle
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.models import DEMO_MODEL
 from segue_cli.embedded.ports import free_ports
@@ -122,7 +123,7 @@ class Comparison:
         for server in sorted(self._clients, reverse=number % 2 == 1):
             client = self._clients[server]
             batches[server] = await asyncio.gather(*(client.complete(prompt, output_tokens) for prompt in prompts))
-            await wait_for_checkpoints(self._worker)
+            await wait_until_idle(self._worker)
         return batches
 
 

@@ -25,9 +25,9 @@ from benchmarks.support.servers import (
     segue_cluster,
     signal_trees,
     vllm_router,
-    wait_for_checkpoints,
 )
 from segue_cli.demo.admin_client import AdminClient, describe, read_metric
+from segue_cli.demo.worker_metrics import wait_until_idle
 from segue_cli.embedded.binaries import ensure
 from segue_cli.embedded.children import Child, ChildSpec, Sink, Supervisor
 from segue_cli.embedded.cluster import Cluster
@@ -120,10 +120,10 @@ class SegueFleet(Fleet):
 
     async def settle(self) -> None:
         for worker in self._workers:
-            await wait_for_checkpoints(worker)
+            await wait_until_idle(worker)
 
     async def hide(self, node: int) -> None:
-        await wait_for_checkpoints(self._workers[node])
+        await wait_until_idle(self._workers[node])
         self.signal_node(node, signal.SIGSTOP)
         await self._admin.wait_until_worker_gone(self._workers[node].name)
 

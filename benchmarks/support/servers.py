@@ -14,11 +14,9 @@ from pathlib import Path
 import httpx2
 
 from benchmarks.support.report import REPORTS
-from segue_cli.demo.admin_client import describe
 from segue_cli.embedded.children import Child, ChildSpec, Probe, Sink
-from segue_cli.embedded.cluster import Cluster, ClusterSpec, WorkerHandle, run_cluster
+from segue_cli.embedded.cluster import Cluster, ClusterSpec, run_cluster
 from segue_cli.embedded.minio import MinioServer
-from segue_cli.embedded.polling import poll
 from segue_worker.engines.vllm.factory import host_environment, vllm_arguments
 from segue_worker.settings import WorkerSettings
 from tests.support.engines import VLLM_BLOCK_SIZE
@@ -53,14 +51,6 @@ async def segue_cluster(
         )
         async with run_cluster(spec, sink) as cluster:
             yield cluster
-
-
-async def wait_for_checkpoints(worker: WorkerHandle) -> None:
-    """Wait until a worker is idle, so that its uploads take no CPU time from the next measurement."""
-    async for _ in poll("the worker has finished its checkpoints"):
-        status = await describe(worker.target)
-        if not status.assignments and not status.checkpoints_pending:
-            return
 
 
 def signal_trees(children: Iterable[Child], signum: int) -> None:
