@@ -15,7 +15,7 @@ from segue_cli.embedded.state import user_cache
 from tests.support.paths import REPO_ROOT
 
 STORE = user_cache() / "images"
-"""Keeps the stand-ins and the layers between runs."""
+"""Keeps the stand-ins and the latest images between runs."""
 _CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 _TRUST_HOST_CAS = f"--volume={ssl.get_default_verify_paths().cafile or _CA_BUNDLE}:{_CA_BUNDLE}:ro"
 
@@ -44,6 +44,8 @@ def build_images() -> None:
         run(*BUILDAH, "build", *_BUILD_OPTIONS, f"--file={dockerfile}", f"--target={stage}", f"--tag={name}", context)
     options = shlex.join((*_BUILD_OPTIONS, _TRUST_HOST_CAS, *_pip_volumes()))
     subprocess.run(["make", "images", f"BUILDER={shlex.join(BUILDAH)}", f"ARGS={options}"], cwd=REPO_ROOT, check=True)
+    # Each build would otherwise leave gigabytes of replaced images behind.
+    run(*BUILDAH, "rmi", "--prune")
 
 
 def _bootstrap_debian() -> None:
