@@ -44,7 +44,12 @@ def build_images() -> None:
         run(*BUILDAH, "build", *_BUILD_OPTIONS, f"--file={dockerfile}", f"--target={stage}", f"--tag={name}", context)
     options = shlex.join((*_BUILD_OPTIONS, _TRUST_HOST_CAS, *_pip_volumes()))
     subprocess.run(["make", "images", f"BUILDER={shlex.join(BUILDAH)}", f"ARGS={options}"], cwd=REPO_ROOT, check=True)
-    # Each build would otherwise leave gigabytes of replaced images behind.
+    _delete_replaced_images()
+
+
+def _delete_replaced_images() -> None:
+    """Delete the gigabytes that each build leaves behind, including the containers that keep its images in use."""
+    run(*BUILDAH, "rm", "--all")
     run(*BUILDAH, "rmi", "--prune")
 
 
