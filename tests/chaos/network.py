@@ -155,32 +155,24 @@ class NetworkFaults:
         """Give the router spare writers, and drain all workers but its busiest, which becomes its cell's only one."""
         pool = await self._pool(router)
         busiest = max(self._cluster.named("worker"), key=lambda worker: _routes_to(worker, pool))
-        others = {endpoint.worker for endpoint in pool.endpoints} - {busiest.worker_id}
         async with self._admin(router) as admin:
-
-            async def configure(*, rotating: bool) -> None:
-                policy = router_pb2.SetPoolPolicyRequest(config={"shadow_writers": "1" if rotating else "0"})
-                await admin.SetPoolPolicy(policy, timeout=_CALL_TIMEOUT_S)
-                # A drained endpoint is forgotten when it leaves the map, and the router refuses to drain unknown ones.
-                known = {endpoint.worker for endpoint in (await self._pool(router)).endpoints}
-                for worker in others & known:
-                    drain = router_pb2.DrainEndpointRequest(worker=worker, resume=not rotating)
-                    await admin.DrainEndpoint(drain, timeout=_CALL_TIMEOUT_S)
-
-            await configure(rotating=True)
+            await _set_shadow_writers(admin, 1)
             try:
                 with (
                     self._log.watch(writer_rotation.REPLACED) as replacements,
                     self._log.watch("worker disconnected", f"worker={busiest.worker_id} ") as losses,
                 ):
                     async for _ in _until(f"{router.name} has replaced {_MIN_REPLACEMENTS} writers"):
+                        # A drain ends when its worker's lease lapses, as it does in an overlapping outage of etcd.
+                        await _set_other_workers_drained(admin, busiest.worker_id, drained=True)
                         if replacements[router.name] >= _MIN_REPLACEMENTS:
                             break
                     yield f"it had replaced {replacements[router.name]} writers to {busiest.name}"
                 if losses[router.name]:
                     self._problems.append(f"{router.name} lost a tunnel to {busiest.name} while it replaced writers")
             finally:
-                await configure(rotating=False)
+                await _set_shadow_writers(admin, 0)
+                await _set_other_workers_drained(admin, busiest.worker_id, drained=False)
 
     @contextmanager
     def _partition(self, client: Replica, servers: Sequence[Replica]) -> Iterator[None]:
@@ -228,6 +220,31 @@ class NetworkFaults:
     async def _admin(self, router: Replica) -> AsyncIterator[Any]:
         async with self._cluster.open_channel(router.address.target, Role.ROUTER) as channel:
             yield router_pb2_grpc.RouterStub(channel)
+
+
+async def _set_other_workers_drained(router: Any, worker_id: str, *, drained: bool) -> None:
+    """Drain or resume every worker but one that a router knows now, unless it is in that state already.
+
+    Args:
+        router: The router's gRPC stub.
+        worker_id: The worker to leave alone.
+        drained: Whether to drain the others or to resume them.
+    """
+    pool = (await router.GetPool(router_pb2.GetPoolRequest(), timeout=_CALL_TIMEOUT_S)).pool
+    others = {endpoint.worker for endpoint in pool.endpoints if endpoint.drained != drained} - {worker_id}
+    for worker in others:
+        request = router_pb2.DrainEndpointRequest(worker=worker, resume=not drained)
+        try:
+            await router.DrainEndpoint(request, timeout=_CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            has_left_meanwhile = error.code() is grpc.StatusCode.NOT_FOUND
+            if not has_left_meanwhile:
+                raise
+
+
+async def _set_shadow_writers(router: Any, count: int) -> None:
+    request = router_pb2.SetPoolPolicyRequest(config={"shadow_writers": str(count)})
+    await router.SetPoolPolicy(request, timeout=_CALL_TIMEOUT_S)
 
 
 async def _serves_from_etcd(catalog: grpc.aio.Channel) -> bool:
