@@ -214,7 +214,7 @@ class NetworkFaults:
 
     async def _pool(self, router: Replica) -> pool_pb2.PoolStatus:
         async with self._admin(router) as admin:
-            return (await admin.GetPool(router_pb2.GetPoolRequest(), timeout=_CALL_TIMEOUT_S)).pool
+            return await _get_pool(admin)
 
     @asynccontextmanager
     async def _admin(self, router: Replica) -> AsyncIterator[Any]:
@@ -222,15 +222,21 @@ class NetworkFaults:
             yield router_pb2_grpc.RouterStub(channel)
 
 
+async def _get_pool(router: Any) -> pool_pb2.PoolStatus:
+    return (await router.GetPool(router_pb2.GetPoolRequest(), timeout=_CALL_TIMEOUT_S)).pool
+
+
 async def _set_other_workers_drained(router: Any, worker_id: str, *, drained: bool) -> None:
-    """Drain or resume every worker but one that a router knows now, unless it is in that state already.
+    """Drain or resume a router's workers, except one.
+
+    Workers that are already in the wanted state are skipped, so the call can be repeated.
 
     Args:
         router: The router's gRPC stub.
         worker_id: The worker to leave alone.
         drained: Whether to drain the others or to resume them.
     """
-    pool = (await router.GetPool(router_pb2.GetPoolRequest(), timeout=_CALL_TIMEOUT_S)).pool
+    pool = await _get_pool(router)
     others = {endpoint.worker for endpoint in pool.endpoints if endpoint.drained != drained} - {worker_id}
     for worker in others:
         request = router_pb2.DrainEndpointRequest(worker=worker, resume=not drained)
