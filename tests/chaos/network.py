@@ -222,35 +222,35 @@ class NetworkFaults:
             yield router_pb2_grpc.RouterStub(channel)
 
 
-async def _get_pool(router: Any) -> pool_pb2.PoolStatus:
-    return (await router.GetPool(router_pb2.GetPoolRequest(), timeout=_CALL_TIMEOUT_S)).pool
+async def _get_pool(admin: Any) -> pool_pb2.PoolStatus:
+    return (await admin.GetPool(router_pb2.GetPoolRequest(), timeout=_CALL_TIMEOUT_S)).pool
 
 
-async def _set_other_workers_drained(router: Any, worker_id: str, *, drained: bool) -> None:
+async def _set_other_workers_drained(admin: Any, worker_id: str, *, drained: bool) -> None:
     """Drain or resume a router's workers, except one.
 
     Workers that are already in the wanted state are skipped, so the call can be repeated.
 
     Args:
-        router: The router's gRPC stub.
+        admin: The router's gRPC stub.
         worker_id: The worker to leave alone.
         drained: Whether to drain the others or to resume them.
     """
-    pool = await _get_pool(router)
+    pool = await _get_pool(admin)
     others = {endpoint.worker for endpoint in pool.endpoints if endpoint.drained != drained} - {worker_id}
     for worker in others:
         request = router_pb2.DrainEndpointRequest(worker=worker, resume=not drained)
         try:
-            await router.DrainEndpoint(request, timeout=_CALL_TIMEOUT_S)
+            await admin.DrainEndpoint(request, timeout=_CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             has_left_meanwhile = error.code() is grpc.StatusCode.NOT_FOUND
             if not has_left_meanwhile:
                 raise
 
 
-async def _set_shadow_writers(router: Any, count: int) -> None:
+async def _set_shadow_writers(admin: Any, count: int) -> None:
     request = router_pb2.SetPoolPolicyRequest(config={"shadow_writers": str(count)})
-    await router.SetPoolPolicy(request, timeout=_CALL_TIMEOUT_S)
+    await admin.SetPoolPolicy(request, timeout=_CALL_TIMEOUT_S)
 
 
 async def _serves_from_etcd(catalog: grpc.aio.Channel) -> bool:
