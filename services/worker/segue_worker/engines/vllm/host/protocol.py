@@ -468,7 +468,10 @@ def read_message(stream: BinaryIO) -> Any:
 
 
 def _read_exactly(stream: BinaryIO, size: int) -> bytes:
-    data = stream.read(size)
+    try:
+        data = stream.read(size)
+    except ConnectionResetError as error:  # A socket that is closed with unread messages resets its connection.
+        raise EOFError("the connection was closed") from error
     if len(data) < size:
         raise EOFError("the connection was closed")
     return data
@@ -482,7 +485,11 @@ class Channel:
         self._reader = connection.makefile("rb")
 
     def send(self, message: object) -> None:
-        self.socket.sendall(encode(message))
+        """Send a message, or raise `EOFError` if the other side has closed the connection."""
+        try:
+            self.socket.sendall(encode(message))
+        except ConnectionError as error:
+            raise EOFError("the connection was closed") from error
 
     def receive(self) -> Any:
         """Wait for the next message, or raise `EOFError` if the other side has closed the connection."""
