@@ -31,6 +31,7 @@ from tests.chaos.log import Log
 from tests.chaos.report import Report
 from tests.chaos.run import (
     INGRESS_SETTINGS,
+    ONE_OF_THREE_WORKERS,
     ROUTER_SETTINGS,
     WORKER_SETTINGS,
     check_idle_cluster,
@@ -59,7 +60,10 @@ async def cluster_spec(state: Path, engine: EngineName, log: Log) -> AsyncIterat
     spec = replace(spec, models=(str(model),))
     timeout = {"engine_timeout_s": "60"}  # A stream must leave a hung vLLM well before the request counts as hung.
     if engine == "vllm":
-        yield replace(spec, worker_settings=vllm_settings() | WORKER_SETTINGS | timeout)
+        # A prompt that was in prefill during a hang is a suspect of the crash quarantine. With only one other worker,
+        # it would wait for vLLM's restart, whose duration depends on the machine.
+        settings = vllm_settings() | WORKER_SETTINGS | ONE_OF_THREE_WORKERS | timeout
+        yield replace(spec, workers=3, worker_settings=settings)
         return
 
     lanes = WORKER_SETTINGS["lanes"]

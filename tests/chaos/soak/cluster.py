@@ -19,7 +19,7 @@ from segue_cli.embedded.children import ChildFailedError, ChildSpec
 from segue_cli.embedded.cluster import ClusterSpec
 from tests.chaos.cluster import ChaosCluster, Replica, tls_variables
 from tests.chaos.faults import Injection, Injector
-from tests.chaos.run import INGRESS_SETTINGS, ROUTER_SETTINGS, WORKER_SETTINGS
+from tests.chaos.run import INGRESS_SETTINGS, ONE_OF_THREE_WORKERS, ROUTER_SETTINGS, WORKER_SETTINGS
 from tests.chaos.schedule import KILL_ALL, SPOT_WAVE, Fault, Kind, make_schedule
 from tests.chaos.soak import shortened
 from tests.support.fault_proxy import FaultProxy, SlowDownProxy
@@ -53,13 +53,12 @@ def soak_spec(state: Path) -> ClusterSpec:
         # After a wave, one worker serves all users and their long prompts.
         "kv_cache_bytes": "10MiB",
         "max_num_batched_tokens": "128",
-        "max_requests": "42",  # Together they accept as many as two do by default, so the greedy tenant is refused.
     }
     return ClusterSpec(
         state,
         ("tiny",),
         workers=3,
-        worker_settings=WORKER_SETTINGS | workers,
+        worker_settings=WORKER_SETTINGS | ONE_OF_THREE_WORKERS | workers,
         router_settings=ROUTER_SETTINGS,
         ingress_settings=INGRESS_SETTINGS,
         tls_dir=state / "tls",
