@@ -89,8 +89,8 @@ class SilenceTimer:
 
 
 @asynccontextmanager
-async def silence_timeout(timeout_s: float) -> AsyncIterator[SilenceTimer]:
-    """Like `asyncio.timeout`, but stalls do not count. Cancelling the timer lifts the limit for the rest of a block.
+async def silence_timeout(timeout_s: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but stalls do not count.
 
     Raises:
         TimeoutError: If the block is still running after `timeout_s`.
@@ -99,6 +99,6 @@ async def silence_timeout(timeout_s: float) -> AsyncIterator[SilenceTimer]:
         # The timeout has no deadline of its own. The timer expires it, by giving it a deadline in the past.
         timer = SilenceTimer(timeout_s, lambda: timeout.reschedule(0))
         try:
-            yield timer
+            yield
         finally:
             timer.cancel()

@@ -53,8 +53,7 @@ async def test_a_busy_loop_gets_iterations_to_read_and_still_times_out(timeout_s
 
 
 @virtual_time
-async def test_cancelling_the_timer_lifts_the_timeout() -> None:
-    async with silence_timeout(5) as timer:
+async def test_the_timeout_ends_with_its_block() -> None:
+    async with silence_timeout(5):
         await asyncio.sleep(4)
-        timer.cancel()
-        await asyncio.sleep(60)
+    await asyncio.sleep(60)

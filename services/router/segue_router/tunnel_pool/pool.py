@@ -417,17 +417,16 @@ class TunnelPool:
     @asynccontextmanager
     async def _open_tunnel(self, endpoint: Endpoint, handlers: Handlers) -> AsyncIterator[Tunnel]:
         """Yield a tunnel whose peer has answered. A normal exit waits for it to end; an exception aborts it."""
-        async with silence_timeout(CONNECT_TIMEOUT_S) as timer, self._connect(endpoint) as carrier:
-            tunnel = Tunnel(carrier, self._registry, Side.DIALING, handlers, self._config, clock=self._clock)
-            running = asyncio.create_task(tunnel.run(), name=f"tunnel to {endpoint.worker}")
-            try:
+        async with AsyncExitStack() as stack:
+            # The timeout covers only the dial. The stack keeps the connection for the life of the tunnel.
+            async with silence_timeout(CONNECT_TIMEOUT_S):
+                carrier = await stack.enter_async_context(self._connect(endpoint))
+                tunnel = Tunnel(carrier, self._registry, Side.DIALING, handlers, self._config, clock=self._clock)
+                running = asyncio.create_task(tunnel.run(), name=f"tunnel to {endpoint.worker}")
+                stack.push_async_callback(_cancel_and_wait, running)
                 await tunnel.ready(CONNECT_TIMEOUT_S)
-                timer.cancel()  # The timeout covers only the dial, not the life of the tunnel.
-                yield tunnel
-                await running
-            finally:
-                running.cancel()
-                await asyncio.gather(running, return_exceptions=True)
+            yield tunnel
+            await running
 
     def _publish(self, dial: Dial, tunnel: Tunnel) -> bool:
         """Offer a connected tunnel to the core and return whether it was accepted. The caller holds the guard."""
@@ -617,6 +616,12 @@ class TunnelPool:
         self._background_tasks.add(task)
         task.add_done_callback(self._background_tasks.discard)
         return task
+
+
+async def _cancel_and_wait(task: asyncio.Task[object]) -> None:
+    """Cancel a task and wait until it has ended. Its result or error is discarded."""
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
 
 
 def _describe_dial_error(error: Exception) -> str:

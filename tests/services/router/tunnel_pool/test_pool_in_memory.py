@@ -25,18 +25,24 @@ from segue_router.tunnel_pool.core.model import Endpoint, PoolBugError, WorkerTa
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 from segue_router.tunnel_pool.core.readiness import Readiness, ReadinessState
 from segue_router.tunnel_pool.core.telemetry import EndpointView
-from segue_router.tunnel_pool.pool import Hooks, TunnelPool
+from segue_router.tunnel_pool.pool import CONNECT_TIMEOUT_S, Hooks, TunnelPool
 from tests.libs.tunnel.support.callbacks import callback_failures
 from tests.libs.tunnel.support.carriers import MemoryCarrier, pair
 from tests.libs.tunnel.support.harness import TIMEOUT_S
-from tests.libs.tunnel.support.virtual_time import virtual_time
+from tests.libs.tunnel.support.virtual_time import block_loop, settle, virtual_time
 from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, published
 from tests.support.polling import until
 
 
 @dataclass
 class MemoryHarness:
-    """A pool connected to one in-memory worker. Dials to the workers in `down` fail."""
+    """A pool connected to one in-memory worker.
+
+    Attributes:
+        down: The workers whose dials fail.
+        dial_s: The time that a dial takes before the worker begins to answer.
+        answering: Set when that time has passed.
+    """
 
     pool: TunnelPool
     registry: Registry
@@ -45,6 +51,8 @@ class MemoryHarness:
     carriers: list[MemoryCarrier] = field(default_factory=list)
     readiness_changes: list[Readiness] = field(default_factory=list)
     down: set[str] = field(default_factory=set)
+    dial_s: float = 0.0
+    answering: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 @asynccontextmanager
@@ -57,6 +65,9 @@ async def memory_pool(policy: PoolPolicy, config: TunnelConfig | None = None) ->
         async def dial(endpoint: Endpoint) -> AsyncIterator[Carrier]:
             if endpoint.worker in harness.down:
                 raise OSError("connection refused")
+            if harness.dial_s:
+                await asyncio.sleep(harness.dial_s)
+                harness.answering.set()
             near, other = pair()
             harness.carriers.append(near)
             handlers = Handlers(accept=lambda route, _payload: harness.accepted.append(route))
@@ -115,6 +126,29 @@ async def test_bind_skips_a_writer_with_a_full_queue() -> None:
             route.close()
         await harness.registry.wait_idle(TIMEOUT_S)
         assert harness.pool.status().pool.open_routes == 0
+
+
+@virtual_time
+async def test_a_dial_that_is_answered_at_its_timeout_fails_or_keeps_its_tunnel(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    outcomes = set()
+    # The timeout expires in each iteration of the event loop in turn, from before the worker's answer until after it.
+    for iterations in range(20):
+        async with memory_pool(TEST_POLICY) as harness:
+            harness.dial_s = CONNECT_TIMEOUT_S - 0.001
+            published(harness.pool)[0].tunnel.close()
+            await harness.answering.wait()
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            block_loop(0.002)
+            await settle()
+
+            was_replaced = len(published(harness.pool)) == TEST_POLICY.writers_per_endpoint
+            outcomes.add("connected" if was_replaced else "timed out")
+            # The pool logs an error if a tunnel fails after it was published.
+            assert not [record.message for record in caplog.records if record.levelname == "ERROR"]
+    assert outcomes == {"timed out", "connected"}
 
 
 @virtual_time
