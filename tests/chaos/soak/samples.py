@@ -176,11 +176,18 @@ class Sampler:
             sample.ttft_s.append(round(stream.times[1] - stream.times[0], 3))
             sample.prompt_tokens += stream.served["prompt_tokens"]
             sample.cached_tokens += stream.served["cached_tokens"]
-        problems = len(self._report.problems) + len(self._report.unserved)
-        if problems > self._announced:
-            self._announced = problems
-            self._log.announce(f"{problems} problems so far: {self._report.problems[-1:] + self._report.unserved[-1:]}")
+        self._announce_new_problems()
         return sample
+
+    def _announce_new_problems(self) -> None:
+        """Show the problems as they occur, so that nobody waits for the end of a run that has already failed."""
+        tracebacks = [f"{process} logged a traceback" for process in self._log.tracebacks]
+        kinds = (self._report.problems, self._report.unserved, tracebacks)
+        count = sum(len(problems) for problems in kinds)
+        if count > self._announced:
+            self._announced = count
+            latest = [problems[-1] for problems in kinds if problems]
+            self._log.announce(f"{count} problems so far: {latest}")
 
     async def _read_counters(self, sample: Sample, replica: Replica) -> None:
         pid = replica.child.pid
