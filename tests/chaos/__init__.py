@@ -1,7 +1,7 @@
 """`make chaos`: inject faults into a loaded cluster and check every token. docs/chaos.md describes a run.
 
 - `schedule`: the kinds of fault, and their order for a seed.
-- `cluster`, `disks`: two replicas of each service and three of etcd, with connections and disks that can be broken.
+- `cluster`, `disks`: several replicas of each service and of etcd, with connections and disks that can be broken.
 - `load`: the users, and the record of each request.
 - `background`: the clients of background responses, and the checks of their answers.
 - `faults`: injects each fault, heals it and times the recovery.

@@ -31,8 +31,8 @@ from tests.chaos.log import Log
 from tests.chaos.report import Report
 from tests.chaos.run import (
     INGRESS_SETTINGS,
-    ONE_OF_THREE_WORKERS,
     ROUTER_SETTINGS,
+    THREE_WORKER_SETTINGS,
     WORKER_SETTINGS,
     check_idle_cluster,
     positive,
@@ -62,7 +62,7 @@ async def cluster_spec(state: Path, engine: EngineName, log: Log) -> AsyncIterat
     if engine == "vllm":
         # A prompt that was in prefill during a hang is a suspect of the crash quarantine. With only one other worker,
         # it would wait for vLLM's restart, whose duration depends on the machine.
-        settings = vllm_settings() | WORKER_SETTINGS | ONE_OF_THREE_WORKERS | timeout
+        settings = vllm_settings() | WORKER_SETTINGS | THREE_WORKER_SETTINGS | timeout
         yield replace(spec, workers=3, worker_settings=settings)
         return
 
@@ -82,9 +82,8 @@ async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log
         load = Load(cluster, seed, options.users)
         background = BackgroundLoad(cluster, seed)
         injector = Injector(cluster, load, background, log)
-        schedule = make_schedule(
-            seed, options.rounds, options.round_s, supported_kinds(cluster, log), options.max_outage_s
-        )
+        kinds = supported_kinds(cluster, log)
+        schedule = make_schedule(seed, options.rounds, options.round_s, kinds, options.max_outage_s, spec.workers)
         report = Report(injector.injections, injector.problems, without_storage=not cluster.has_storage)
         await run_under_load(cluster, load, background, injector.run(schedule), report)
         report.handovers = log.handovers

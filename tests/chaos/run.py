@@ -30,7 +30,7 @@ WORKER_SETTINGS = {
     "chunk_dir_free": "0",
 }
 # Three workers together then accept as many requests as two do by default, so the greedy tenant is still refused.
-ONE_OF_THREE_WORKERS = {"max_requests": "42"}
+THREE_WORKER_SETTINGS = {"max_requests": "42"}
 ROUTER_SETTINGS = {"lookup_budget_ms": "300"}  # Lookups pass through two proxies on a busy machine.
 INGRESS_SETTINGS = {"shutdown_delay_s": "2"}  # As in Kubernetes, for connections that are on their way.
 

@@ -55,7 +55,7 @@ KINDS = (*(Kind(component, action) for component, actions in _ACTIONS.items() fo
 GREEDY = Kind("tenant", "greedy")
 KILL_ALL = Kind("cluster", "SIGKILL")
 SPOT_WAVE = Kind("worker", "wave")
-"""Only the soak has this fault, because it needs a third worker."""
+"""Only the soak has this fault. It needs a third worker."""
 
 
 @dataclass(frozen=True)
@@ -85,14 +85,20 @@ class Fault:
 
 
 def make_schedule(
-    seed: int, rounds: int, round_s: float, kinds: Sequence[Kind] = KINDS, max_outage_s: float = MAX_OUTAGE_S
+    seed: int,
+    rounds: int,
+    round_s: float,
+    kinds: Sequence[Kind] = KINDS,
+    max_outage_s: float = MAX_OUTAGE_S,
+    workers: int = 2,
 ) -> list[Fault]:
-    """Return the faults in order of their start times."""
+    """Return the faults in order of their start times. Each worker has a disk, and other services have two replicas."""
     rng = random.Random(seed)
     order = [kind for _ in range(rounds) for kind in rng.sample(kinds, len(kinds))]
     faults = []
     for slot, kind in enumerate(order):
-        target = f"{kind.component}-{rng.randrange(2)}" if _has_fixed_replica(kind) else kind.component
+        replicas = workers if kind.component in ("worker", "disk") else 2
+        target = f"{kind.component}-{rng.randrange(replicas)}" if _has_fixed_replica(kind) else kind.component
         at_s = (slot + rng.random()) * round_s / len(kinds)
         faults.append(Fault(at_s, kind, target, rng.uniform(0.1, 1) * max_outage_s if _lasts(kind) else 0.0))
     return faults

@@ -65,6 +65,11 @@ def test_a_seed_fixes_the_schedule_and_each_round_has_every_fault() -> None:
     assert 890 < schedule[-1].at_s < 5 * 180  # The last fault is in the last of the equal slots.
 
 
+def test_a_third_worker_and_its_disk_get_faults_too() -> None:
+    targets = {fault.target for fault in make_schedule(seed=1, rounds=5, round_s=180, workers=3)}
+    assert {target for target in targets if target.endswith("-2")} == {"worker-2", "disk-2"}
+
+
 def test_one_failure_in_200_passes_and_is_reported() -> None:
     report = GOOD + report_of([replace(PLAIN, outcome=Outcome.FAILED, error="prompt quarantined")])
     assert not list(report.failures())

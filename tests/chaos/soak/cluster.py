@@ -19,7 +19,7 @@ from segue_cli.embedded.children import ChildFailedError, ChildSpec
 from segue_cli.embedded.cluster import ClusterSpec
 from tests.chaos.cluster import ChaosCluster, Replica, tls_variables
 from tests.chaos.faults import Injection, Injector
-from tests.chaos.run import INGRESS_SETTINGS, ONE_OF_THREE_WORKERS, ROUTER_SETTINGS, WORKER_SETTINGS
+from tests.chaos.run import INGRESS_SETTINGS, ROUTER_SETTINGS, THREE_WORKER_SETTINGS, WORKER_SETTINGS
 from tests.chaos.schedule import KILL_ALL, SPOT_WAVE, Fault, Kind, make_schedule
 from tests.chaos.soak import shortened
 from tests.support.fault_proxy import FaultProxy, SlowDownProxy
@@ -58,7 +58,7 @@ def soak_spec(state: Path) -> ClusterSpec:
         state,
         ("tiny",),
         workers=3,
-        worker_settings=WORKER_SETTINGS | ONE_OF_THREE_WORKERS | workers,
+        worker_settings=WORKER_SETTINGS | THREE_WORKER_SETTINGS | workers,
         router_settings=ROUTER_SETTINGS,
         ingress_settings=INGRESS_SETTINGS,
         tls_dir=state / "tls",

@@ -180,7 +180,7 @@ class Sampler:
         return sample
 
     def _announce_new_problems(self) -> None:
-        """Show the problems as they occur, so that nobody waits for the end of a run that has already failed."""
+        """Show problems early, so that nobody waits for a run that has failed. A process's tracebacks count as one."""
         tracebacks = [f"{process} logged a traceback" for process in self._log.tracebacks]
         kinds = (self._report.problems, self._report.unserved, tracebacks)
         count = sum(len(problems) for problems in kinds)
