@@ -17,6 +17,7 @@ from tests.chaos.soak.shortened import CONSTANTS
 from tests.chaos.soak.verdict import failures
 
 REPLICAS = (*SURVIVORS, "worker-1")
+THIRD_QUARTER = slice(46, 68)
 LAST_QUARTER = slice(68, None)  # The minutes after 67.5, of 90.
 STORES = ("etcd bytes", "etcd keys", "bucket bytes", "bucket objects")
 
@@ -66,6 +67,18 @@ def test_a_run_passes_despite_early_growth_a_burst_and_a_tenth_more(minutes: int
         sample.stores["etcd bytes"] = 1_100
     samples[-1].descriptors["ingress-0"] = 9_000
     assert not list(failures(samples))
+
+
+def test_descriptors_may_return_to_their_level_of_the_second_quarter() -> None:
+    samples = level_run()
+    for sample in samples[THIRD_QUARTER]:
+        sample.descriptors["catalog-0"] = 800
+    assert not list(failures(samples))
+
+    for sample in samples[LAST_QUARTER]:
+        sample.descriptors["catalog-0"] = 1_001
+    (failure,) = failures(samples)
+    assert failure.startswith("descriptors of catalog-0")
 
 
 @pytest.mark.parametrize(

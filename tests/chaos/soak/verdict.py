@@ -45,8 +45,11 @@ def failures(samples: Sequence[Sample]) -> Iterator[str]:
     if last.faults < min_faults:
         yield f"only {last.faults} faults were injected instead of {min_faults}"
 
-    third, fourth = (levels(quarter(samples, number)) for number in (3, 4))
+    second, third, fourth = (levels(quarter(samples, number)) for number in (2, 3, 4))
     for name, before in third.items():
+        # Descriptors vary by more than `MAX_GROWTH` as clients move between replicas. A leak reaches new highs.
+        if name.startswith("descriptors") and fourth[name] <= second[name]:
+            continue
         if not fourth[name] <= before * (1 + MAX_GROWTH):  # This is negated so that NaN fails.
             yield f"{name}: {before:,.0f} in the third quarter, but {fourth[name]:,.0f} in the last"
     unmatched = _measured(quarter(samples, 3)) ^ _measured(quarter(samples, 4))
