@@ -21,7 +21,7 @@ import socket
 import threading
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +34,14 @@ from segue_worker.engines.vllm.host.internals.core import KVTransferConfig, Pass
 from segue_worker.engines.vllm.host.internals.names import overrides
 from segue_worker.engines.vllm.host.model import unstorable
 from segue_worker.engines.vllm.host.pages import Copy
-from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, MapMemory, ModelDescription, StartFailed
+from segue_worker.engines.vllm.host.protocol import (
+    Channel,
+    ChannelClosedError,
+    HostStartError,
+    MapMemory,
+    ModelDescription,
+    StartFailed,
+)
 from segue_worker.engines.vllm.host.rank import RankCache
 from segue_worker.engines.vllm.host.step_barrier import StepBarrier
 
@@ -101,7 +108,7 @@ class _RankServer:
         with self._closing_on_error():
             self._host.send(self._cache.description)
 
-            _, (memory_fd,), _, _ = socket.recv_fds(self._host.socket, bufsize=1, maxfds=1)
+            memory_fd = self._host.receive_fd()
             copiers = take_copiers()
             copiers[0].bind_thread()
             self._cache.self_test(copiers[0])
@@ -133,8 +140,11 @@ class _RankServer:
     def _closing_on_error(self) -> Iterator[None]:
         try:
             yield
+        except ChannelClosedError:
+            pass  # The host has exited, or another thread here has failed and has logged why.
         except HostStartError as error:
-            self._host.send(StartFailed(str(error)))
+            with suppress(ChannelClosedError):
+                self._host.send(StartFailed(str(error)))
         except BaseException:
             traceback.print_exc()  # The host may kill this process as soon as the socket closes.
             self._host.socket.shutdown(socket.SHUT_RDWR)
@@ -173,7 +183,7 @@ class Ranks:
         if any(other.shard_bytes != description.shard_bytes for other in descriptions):
             raise unstorable("blocks of different sizes on different ranks", "use another --tensor-parallel-size")
         for channel in self._channels:
-            socket.send_fds(channel.socket, [b"\0"], [memory_fd])
+            channel.send_fd(memory_fd)
         self._receive_from_all()
         return description
 

@@ -35,6 +35,7 @@ from segue_worker.engines.vllm.host.protocol import (
     VLLM_VERSION,
     VLLM_VERSIONS,
     Channel,
+    ChannelClosedError,
     Check,
     HostStartError,
     StartFailed,
@@ -73,6 +74,11 @@ def main(socket_fd: int, memory_fd: int) -> NoReturn:
         server = Server(worker, start, memory_fd, directory)
     except HostStartError as error:
         worker.send(StartFailed(f"{error}. {_ALTERNATIVE}"))
+    except ChannelClosedError:
+        # If it was the worker that closed its connection, this send fails too, and the host exits silently.
+        worker.send(
+            StartFailed("one of its ranks has closed its connection: see the output above, and check the free memory")
+        )
     except Exception as error:
         traceback.print_exc()
         worker.send(StartFailed(f"{type(error).__name__}: {error}"))

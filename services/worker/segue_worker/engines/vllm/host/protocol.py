@@ -44,7 +44,7 @@ import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any
 
 import segue
 import segue_worker
@@ -457,40 +457,59 @@ def decode(body: bytes) -> Any:
     return pickle.loads(body)  # noqa: S301 - see the module docstring
 
 
-def read_message(stream: BinaryIO) -> Any:
-    """Wait for the next message on a buffered stream.
+class ChannelClosedError(Exception):
+    """A `Channel` has been closed. That only follows from a failure elsewhere, so it needs no traceback in the log."""
 
-    Raises:
-        EOFError: If the other side has closed the connection.
-    """
-    (size,) = HEADER.unpack(_read_exactly(stream, HEADER.size))
-    return decode(_read_exactly(stream, size))
-
-
-def _read_exactly(stream: BinaryIO, size: int) -> bytes:
-    try:
-        data = stream.read(size)
-    except ConnectionResetError as error:  # A socket that is closed with unread messages resets its connection.
-        raise EOFError("the connection was closed") from error
-    if len(data) < size:
-        raise EOFError("the connection was closed")
-    return data
+    def __str__(self) -> str:
+        return "the connection was closed"
 
 
 class Channel:
-    """Blocking messages on a socket. One thread may send while another receives."""
+    """Blocking messages on a socket. One thread may send while another receives.
+
+    Every method raises `ChannelClosedError` if the other side has closed the connection.
+    """
 
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
         self._reader = connection.makefile("rb")
 
     def send(self, message: object) -> None:
-        """Send a message, or raise `EOFError` if the other side has closed the connection."""
         try:
             self.socket.sendall(encode(message))
         except ConnectionError as error:
-            raise EOFError("the connection was closed") from error
+            raise ChannelClosedError from error
 
     def receive(self) -> Any:
-        """Wait for the next message, or raise `EOFError` if the other side has closed the connection."""
-        return read_message(self._reader)
+        """Wait for the next message."""
+        (size,) = HEADER.unpack(self._read_exactly(HEADER.size))
+        return decode(self._read_exactly(size))
+
+    def send_fd(self, fd: int) -> None:
+        """Pass a file descriptor.
+
+        The other side must have received every earlier message, or its buffered reader could drop the descriptor.
+        """
+        try:
+            socket.send_fds(self.socket, [b"\0"], [fd])
+        except ConnectionError as error:
+            raise ChannelClosedError from error
+
+    def receive_fd(self) -> int:
+        """Wait for the file descriptor of a `send_fd`."""
+        try:
+            data, fds, _, _ = socket.recv_fds(self.socket, bufsize=1, maxfds=1)
+        except ConnectionError as error:
+            raise ChannelClosedError from error
+        if not data:
+            raise ChannelClosedError
+        return fds[0]
+
+    def _read_exactly(self, size: int) -> bytes:
+        try:
+            data = self._reader.read(size)
+        except ConnectionError as error:  # A socket that is closed with unread messages resets its connection.
+            raise ChannelClosedError from error
+        if len(data) < size:
+            raise ChannelClosedError
+        return data

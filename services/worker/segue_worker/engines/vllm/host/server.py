@@ -445,7 +445,7 @@ def _start_thread(loop: Callable[[], None]) -> None:
 def _run_or_exit(loop: Callable[[], None]) -> None:
     try:
         loop()
-    except EOFError:
+    except protocol.ChannelClosedError:
         sys.stderr.write("vLLM host: the worker or a rank has closed its connection\n")
     except Exception:
         traceback.print_exc()

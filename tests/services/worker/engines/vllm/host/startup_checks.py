@@ -1,7 +1,10 @@
 """Checks of the host's start-up that load no model. They use unittest, as vLLM's interpreter lacks pytest."""
 
+import contextlib
+import io
 import json
 import os
+import socket
 import tempfile
 import unittest
 from pathlib import Path
@@ -12,10 +15,10 @@ from vllm.v1.core.sched.scheduler import Scheduler
 
 from segue_worker.engines.vllm.host import server, startup  # noqa: F401 - `server` imports all that the host uses
 from segue_worker.engines.vllm.host.arguments import REQUIRED
-from segue_worker.engines.vllm.host.connector import transfer_config
+from segue_worker.engines.vllm.host.connector import _RankServer, transfer_config
 from segue_worker.engines.vllm.host.internals.config import check_assigned_names, create_config
 from segue_worker.engines.vllm.host.internals.names import overrides, patch
-from segue_worker.engines.vllm.host.protocol import HostStartError, Start
+from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, Start
 
 
 def configure(**arguments):
@@ -132,6 +135,13 @@ class StartupTest(unittest.TestCase):
         assert overrides(adds=("_renamed",))(subclass) is subclass
         with self.assertRaisesRegex(HostStartError, r"has no Scheduler\._renamed"):
             overrides()(subclass)
+
+    def test_a_rank_whose_host_has_exited_logs_nothing(self) -> None:
+        connection, host = socket.socketpair()
+        host.close()
+        with connection, contextlib.redirect_stderr(io.StringIO()) as log:
+            _RankServer(Channel(connection), mock.Mock(description=None)).start()
+        assert log.getvalue() == ""
 
 
 if __name__ == "__main__":

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
 from segue_worker.engines.vllm.host import protocol
 
 Ends = tuple[protocol.Channel, socket.socket]
+Operation = Callable[[protocol.Channel], object]
+
+OPERATIONS: dict[str, Operation] = {
+    "send": lambda channel: channel.send(protocol.Pong()),
+    "receive": lambda channel: channel.receive(),
+    "send_fd": lambda channel: channel.send_fd(channel.socket.fileno()),
+    "receive_fd": lambda channel: channel.receive_fd(),
+}
 
 
 @pytest.fixture
@@ -20,27 +30,32 @@ def ends() -> Iterator[Ends]:
         yield protocol.Channel(near), far
 
 
-def test_receiving_ends_when_the_other_side_closes(ends: Ends):
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_an_operation_ends_when_the_other_side_closes(ends: Ends, name: str):
     channel, other_side = ends
     other_side.close()
 
-    with pytest.raises(EOFError):
-        channel.receive()
+    with pytest.raises(protocol.ChannelClosedError):
+        OPERATIONS[name](channel)
 
 
-def test_receiving_ends_when_the_other_side_closes_with_an_unread_message(ends: Ends):
+@pytest.mark.parametrize("name", ["receive", "receive_fd"])
+def test_receiving_ends_when_the_other_side_closes_with_an_unread_message(ends: Ends, name: str):
     channel, other_side = ends
     channel.send(protocol.Pong())
     other_side.close()
 
-    with pytest.raises(EOFError) as raised:
-        channel.receive()
+    with pytest.raises(protocol.ChannelClosedError) as raised:
+        OPERATIONS[name](channel)
     assert isinstance(raised.value.__cause__, ConnectionResetError)
 
 
-def test_sending_ends_when_the_other_side_closes(ends: Ends):
+def test_a_file_descriptor_reaches_the_other_side(ends: Ends, tmp_path: Path):
     channel, other_side = ends
-    other_side.close()
+    file = tmp_path / "memory"
+    file.write_text("pages")
 
-    with pytest.raises(EOFError):
-        channel.send(protocol.Pong())
+    with file.open() as sent:
+        channel.send_fd(sent.fileno())
+    with os.fdopen(protocol.Channel(other_side).receive_fd()) as received:
+        assert received.read() == "pages"

@@ -38,6 +38,15 @@ ready.recv()
 os._exit(9)
 """
 
+# An import that waits for the answer of a rank that has died.
+CLOSED_RANK = """
+import socket
+from segue_worker.engines.vllm.host.protocol import Channel
+connection, rank = socket.socketpair()
+rank.close()
+Channel(connection).receive()
+"""
+
 
 def install_vllm(folder: Path, version: str) -> dict[str, str]:
     metadata = folder / f"vllm-{version}.dist-info" / "METADATA"
@@ -88,6 +97,22 @@ def test_vllm_is_imported_before_pytorch(tmp_path: Path) -> None:
         (tmp_path / f"{module}.py").write_text(f"raise ImportError('{module} came first')")
     with running_host(sys.executable, environment) as host:
         assert "vllm came first" in host.start(tmp_path).message
+
+
+def test_a_rank_that_closes_its_connection_during_start_up_leaves_no_traceback(tmp_path: Path, capfd) -> None:
+    environment = install_vllm(tmp_path, VLLM_VERSION)
+    (tmp_path / "vllm.py").write_text(CLOSED_RANK)
+    with running_host(sys.executable, environment) as host:
+        assert "one of its ranks has closed its connection" in host.start(tmp_path).message
+    assert "Traceback" not in capfd.readouterr().err
+
+
+def test_a_truncated_file_is_not_mistaken_for_a_closed_connection(tmp_path: Path, capfd) -> None:
+    environment = install_vllm(tmp_path, VLLM_VERSION)
+    (tmp_path / "vllm.py").write_text("import pickle; pickle.loads(b'')")
+    with running_host(sys.executable, environment) as host:
+        assert host.start(tmp_path).message.startswith("EOFError")
+    assert "Traceback" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("victim", ["worker", "host", "group"])
