@@ -18,7 +18,6 @@ import pytest
 from segue.contracts.v1 import router_pb2, router_pb2_grpc
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
-from segue_cli.demo.admin_client import is_routable
 from segue_cli.embedded.children import Child, Supervisor
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.models import default_cache, prepare
@@ -51,10 +50,13 @@ async def background_response_works(api: openai.AsyncOpenAI) -> bool:
     return False
 
 
-async def routable_workers(router: router_pb2_grpc.RouterStub) -> set[tuple[str, int]]:
-    """Return the id and epoch of each worker that the router would use."""
+async def connected_workers(router: router_pb2_grpc.RouterStub) -> set[tuple[str, int]]:
+    """Return the id and epoch of each worker to which the router has a tunnel.
+
+    Whether a worker moves before its lease lapses depends on the machine's speed. The router must keep it either way.
+    """
     listing = await router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
-    return {(status.endpoint.worker, status.endpoint.epoch) for status in listing.workers if is_routable(status)}
+    return {(status.heartbeat.worker, status.heartbeat.epoch) for status in listing.workers if status.tunnels}
 
 
 async def test_an_isolated_member_costs_no_worker(s3_server: MinioServer, tmp_path: Path) -> None:
@@ -99,7 +101,7 @@ async def test_an_isolated_member_costs_no_worker(s3_server: MinioServer, tmp_pa
         records = await stack.enter_async_context(etcd_client(healthy.endpoint))
         leases = await registrations(records, WORKERS)
         async for _ in poll("the router and the ingress know the workers"):
-            if await routable_workers(router) == set(leases) and (await api.models.list()).data:
+            if await connected_workers(router) == set(leases) and (await api.models.list()).data:
                 break
         assert await background_response_works(api)
 
@@ -111,7 +113,7 @@ async def test_an_isolated_member_costs_no_worker(s3_server: MinioServer, tmp_pa
 
         async def watch_workers() -> None:
             while time.monotonic() - started < ISOLATION_S:
-                assert await routable_workers(router) == set(leases)
+                assert await connected_workers(router) == set(leases)
                 await asyncio.sleep(0.25)
 
         async with asyncio.TaskGroup() as tasks:

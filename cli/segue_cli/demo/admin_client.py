@@ -179,7 +179,7 @@ def _restorable_tokens(model: Model, chunks: Sequence[chunks_pb2.Chunk], groups_
 
 
 def is_routable(status: router_pb2.WorkerStatus) -> bool:
-    """Return whether the router that reported this status would send requests to the worker."""
+    """Return whether the worker is registered, and the router that reported this status would send it requests."""
     # After a restart, the latest heartbeat may still be from the worker's previous process.
     heartbeat_is_current = status.heartbeat.epoch == status.endpoint.epoch
     is_reachable = status.listed and status.tunnels > 0  # A listed worker is in the endpoint map.

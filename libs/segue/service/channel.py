@@ -20,8 +20,8 @@ from segue.service.failover import SHUFFLE_ADDRESSES, FailoverChannel
 from segue.service.transport import Transport
 
 _CATALOG_PROBE_TIMEOUT_S = 2.0
-# The delays between attempts to find a working catalog. While etcd is down, there is none, and every client keeps
-# searching. With this limit, 200 workers open about 27 connections per second in all.
+# The delays between searches for a working catalog. While etcd is down, there is none, and every client keeps
+# searching. With this limit, 200 workers together open about 27 connections per second to each address.
 _CATALOG_SEARCH_BACKOFF = Backoff(initial_s=0.5, max_s=10.0)
 
 

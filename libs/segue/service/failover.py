@@ -3,13 +3,14 @@
 gRPC keeps a connection for as long as its server answers pings. An etcd member that is cut off from its peers still
 answers them, and so does a catalog that has lost etcd. This channel therefore probes its server every two seconds:
 
-1. After two failed probes in a row, it opens a second connection, to the next address, and probes that.
-2. If that probe succeeds, new calls use the new connection. Watches (streaming RPCs named `Watch*`) end with
+1. After two failed probes in a row, it searches. It opens a second connection to each address in turn, and probes that.
+2. If such a probe succeeds, new calls use the new connection. Watches (streaming RPCs named `Watch*`) end with
    UNAVAILABLE, so that their callers open them again. Other running calls finish where they are.
-3. Otherwise it keeps the old connection and tries again, with backoff. So if no server works, calls go where they
+3. Otherwise it keeps the old connection and searches again, with backoff. So if no server works, calls go where they
    would have gone anyway, and a call that does not need the server's broken dependency still succeeds.
 
-One address may stand for several servers, as a DNS name or a load balancer does. Each attempt then meets one by chance.
+One address may stand for several servers, as a DNS name or a load balancer does. Each connection then meets one by
+chance, so a search ends with the address that is in use.
 
 gRPC's own health checking cannot replace this. It needs the address of every server, fails all calls when none is
 healthy, and moves no watch. etcd also reports an isolated member as healthy.
@@ -52,7 +53,7 @@ class FailoverChannel(SwitchingChannel):
         connect: Opens a channel to one target, with a TCP connection of its own.
         probe: Returns whether the server on a channel can work. It must not raise.
         probe_timeout_s: Time after which an unanswered probe has failed, including the time to connect.
-        backoff: Delays between the attempts to find a working server. Each attempt opens one connection.
+        backoff: Delays between the searches for a working server. Each opens at most one connection per address.
 
     Attributes:
         address: The target that new calls go to.
@@ -67,17 +68,15 @@ class FailoverChannel(SwitchingChannel):
         probe_timeout_s: float,
         backoff: Backoff,
     ) -> None:
-        targets = [address.strip() for address in addresses.split(",")]
-        random.shuffle(targets)
-        self._target_count = len(targets)
-        self._targets = itertools.cycle(targets)
+        self._addresses = [address.strip() for address in addresses.split(",")]
+        random.shuffle(self._addresses)
         self._connect = connect
         self._probe = probe
         self._probe_timeout_s = probe_timeout_s
         self._backoff = backoff
         self._failing_since: float | None = None
         self._watches: set[_Watch] = set()  # The running watches.
-        self.address = next(self._targets)
+        self.address = self._addresses[0]
         super().__init__(connect(self.address))
         self._monitor = spawn(self._keep_working_server(), name=f"probe {addresses}")
 
@@ -88,11 +87,8 @@ class FailoverChannel(SwitchingChannel):
 
     async def choose_server(self) -> None:
         """Try each listed address now, until one works. This is for callers that do not retry their first call."""
-        if self._target_count == 1 or await self._works(self._current.channel):
-            return
-        for _ in range(self._target_count - 1):
-            if await self._try_next_address():
-                return
+        if len(self._addresses) > 1 and not await self._works(self._current.channel):
+            await self._search()
 
     async def close(self, grace: float | None = None) -> None:
         self._monitor.cancel()
@@ -118,13 +114,20 @@ class FailoverChannel(SwitchingChannel):
             # Each round probes the current server again first, so a single failed probe never causes a move.
             for failures in itertools.count(1):
                 await asyncio.sleep(self._backoff.delay_s(failures, random.random()))  # noqa: S311 - jitter
-                if await self._works(self._current.channel) or await self._try_next_address():
+                if await self._works(self._current.channel) or await self._search():
                     break
             self._failing_since = None
 
-    async def _try_next_address(self) -> bool:
-        """Move to the next address if its server works, and return whether it does."""
-        address = next(self._targets)
+    async def _search(self) -> bool:
+        """Move to the first address after the current one whose server works, and return whether there is one."""
+        after_current = self._addresses.index(self.address) + 1
+        for address in self._addresses[after_current:] + self._addresses[:after_current]:
+            if await self._try_address(address):
+                return True
+        return False
+
+    async def _try_address(self, address: str) -> bool:
+        """Move to a new connection to `address` if its server works, and return whether it does."""
         candidate = self._connect(address)
         works = False
         try:

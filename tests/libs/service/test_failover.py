@@ -215,7 +215,36 @@ async def test_single_failed_probes_open_no_connection_and_lasting_ones_back_off
     async with asyncio.timeout(TIMEOUT_S), channel:
         await until(lambda: 4 in attempts)
     assert attempts == [1] * 5 + [1, 2, 3, 4]  # Five single failures, and then one that lasts.
-    assert connections == 1 + 3  # The first connection, and a search after each of the failures 2, 3 and 4.
+    # The first connection, and a search of both addresses after each of the failures 2, 3 and 4.
+    assert connections == 1 + 3 * 2
+
+
+@pytest.mark.parametrize("addresses", ["a:1,b:1", "a:1,b:1,c:1"])
+@pytest.mark.parametrize("misses", [1, 2])
+async def test_a_server_that_missed_probes_is_found_by_the_next_search(addresses: str, misses: int) -> None:
+    """The backoff grows with each search, and a worker's lease lapses if it takes many."""
+    address_of: dict[grpc.aio.Channel, str] = {}
+    searches = 0
+
+    class CountingBackoff:
+        def delay_s(self, failures: int, _sample: float) -> float:
+            nonlocal searches
+            searches = failures
+            return 0.0
+
+    def connect(address: str) -> grpc.aio.Channel:
+        opened = open_channel(address, Transport())
+        address_of[opened] = address
+        return opened
+
+    async def probe(candidate: grpc.aio.Channel) -> bool:
+        return address_of[candidate] == working and searches > misses
+
+    channel = FailoverChannel(addresses, connect, probe, probe_timeout_s=TIMEOUT_S, backoff=CountingBackoff())
+    working = next(address for address in addresses.split(",") if address != channel.address)
+    async with channel:
+        await until(lambda: channel.address == working)
+    assert searches == misses + 1
 
 
 async def test_a_command_chooses_a_working_catalog_before_its_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
