@@ -37,7 +37,7 @@ jobs:
         with:
           persist-credentials: false
       - name: Install etcd and Prometheus
-        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends etcd-server etcd-client prometheus
+        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends etcd-server etcd-client prometheus curl jq
         env:
           DEBIAN_FRONTEND: noninteractive
       - run: make ${{ matrix.target }}

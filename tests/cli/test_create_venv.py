@@ -55,6 +55,7 @@ def install_torch(folder: Path) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("settings", "installed"),
     [
@@ -80,6 +81,7 @@ def test_a_machine_with_a_gpu_keeps_the_default_build(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("indexes")
 def test_a_machine_whose_driver_is_too_old_gets_the_cpu_build(tmp_path: Path) -> None:
     write_nvidia_smi(tmp_path, gpus=1, driver="550.54.15")
@@ -87,6 +89,7 @@ def test_a_machine_whose_driver_is_too_old_gets_the_cpu_build(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("indexes")
 def test_a_silent_index_is_given_up_whatever_the_users_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -105,6 +108,7 @@ def create(folder: Path, *flags: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("indexes")
 def test_its_own_half_made_environment_is_replaced_and_a_working_one_is_kept(tmp_path: Path) -> None:
     folder = tmp_path / "venv"

@@ -26,6 +26,7 @@ def covers_both_families(pool: pool_pb2.PoolStatus) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_lost_family_is_reported_and_refilled_and_alters_no_stream() -> None:
     async with (
         deploy(engine="echo", workers=1, worker_settings=SLOW_DECODE, sink=print_log) as deployment,

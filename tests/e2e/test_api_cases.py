@@ -10,7 +10,7 @@ from tests.e2e.support import PAGE_SIZE, print_log
 from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import Deployment, deploy
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")

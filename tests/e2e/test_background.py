@@ -40,7 +40,7 @@ from tests.support.output_gate import OutputGate
 from tests.support.processes import frozen
 from tests.support.router_client import Tenant
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 Json = dict[str, Any]
 
@@ -258,7 +258,6 @@ async def test_response_is_streamed_polled_and_continued(deployment: Deployment)
         assert_continues(parent, await create(api, "more", previous_response_id=parent.id))
 
 
-@pytest.mark.long
 async def test_a_response_that_advances_between_them_survives_five_worker_kills(site: Site) -> None:
     schema = record(words=SCHEMA["properties"]["words"] | {"minItems": 400, "maxItems": 400})
     form = {"text": {"format": AS_ANSWER["text"]["format"] | {"schema": schema}}}

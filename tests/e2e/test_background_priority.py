@@ -17,7 +17,7 @@ from tests.e2e.test_responses import client
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, deploy
 from tests.support.output_gate import OutputGate
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 LANES = 16
 BACKGROUND = 150

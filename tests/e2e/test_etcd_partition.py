@@ -32,7 +32,7 @@ from tests.support.deployment import RELAXED_ROUTER_SETTINGS
 from tests.support.etcd_cluster import etcd_cluster
 from tests.support.fault_proxy import FaultProxy
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]
 
 WORKERS = 4
 ISOLATION_S = 100.0

@@ -44,6 +44,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> ModelPair:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("call_format", CALL_FORMATS)
 async def test_forced_calls_fit_their_schema(tiny: ModelPair, tmp_path: Path, call_format: str) -> None:

@@ -23,7 +23,7 @@ from tests.e2e.support import print_log
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.random_models import take_out_tokenizer
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 @dataclass

@@ -21,7 +21,7 @@ from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SET
 from tests.support.hub import MODEL, local_hub
 from tests.support.random_models import FULL_ATTENTION_MODEL, write_random_model
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 def in_two_shards(files: dict[str, bytes]) -> dict[str, bytes]:

@@ -19,7 +19,7 @@ from tests.support.paths import REPO_ROOT
 from tests.support.prometheus import DASHBOARD, Prometheus, alert_rules, needs_prometheus, promtool, run_prometheus
 from tests.support.streams import RecordedStream, record_stream
 
-pytestmark = [pytest.mark.slow, needs_prometheus]
+pytestmark = [pytest.mark.slow, pytest.mark.long, needs_prometheus]
 
 SELECTOR = re.compile(r"\{__name__[^}]*\}|\b(?:segue_\w+|process_\w+|up\b)(?:\{[^}]*\})?")
 

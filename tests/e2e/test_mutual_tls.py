@@ -41,7 +41,7 @@ from tests.support.certificates import Pki, transport_in
 from tests.support.deployment import Deployment
 from tests.support.router_client import Tenant, generate_request
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE

@@ -16,7 +16,7 @@ from tests.e2e.support import TIMEOUT_S, pool_status, random_prompt, run_segue, 
 from tests.e2e.workload import run_workload
 from tests.support.deployment import Deployment
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 def is_idle(pool: pool_pb2.PoolStatus) -> bool:

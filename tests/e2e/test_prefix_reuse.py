@@ -53,6 +53,7 @@ async def test_regenerating_and_editing_a_short_chat_reuse_its_pages(chat_cluste
     assert cached_tokens(edited) == 11 * PAGE_SIZE  # The whole pages of the system message.
 
 
+@pytest.mark.long
 async def test_each_step_of_a_tool_loop_computes_its_new_tokens_and_at_most_one_page(chat_cluster: Deployment) -> None:
     properties = {"port": {"enum": ["Brest", "Cádiz"]}, "high": {"type": "boolean"}}
     schema = {"type": "object", "properties": properties, "required": list(properties), "additionalProperties": False}

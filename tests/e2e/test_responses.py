@@ -20,7 +20,7 @@ from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, deploy_tiny, print_log, run_
 from tests.support.deployment import Deployment
 from tests.support.processes import frozen
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 OTHER_TENANT = "other"
 LIMITED_TENANT = "limited"

@@ -32,6 +32,7 @@ async def restart(child: Child) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_requests_wait_for_a_new_worker_and_restore_from_the_bucket(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +92,7 @@ async def test_requests_wait_for_a_new_worker_and_restore_from_the_bucket(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_removing_a_model_ends_its_held_requests_with_404(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,7 +25,7 @@ from segue_ingress.upstream.router_tunnels import RouterTunnels
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, random_prompt, recorded_attempts
 from tests.support.deployment import Deployment
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 CONSTRAINED = {"grammar": "start: /([a-z]{3}[0-9])+/", "min_tokens": 9_999, "logprobs": 3, "prompt_logprobs": 2}
 CLOSING = [3, 4]  # Two special tokens, which stand for the end of reasoning.

@@ -15,7 +15,7 @@ from tests.e2e.support import deploy_tiny
 from tests.e2e.test_responses import client
 from tests.support.fault_proxy import SlowDownProxy
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 Site = tuple[openai.AsyncOpenAI, SlowDownProxy]
 

@@ -13,7 +13,7 @@ from tests.e2e.support import SEGUE, TIMEOUT_S
 from tests.support.deployment import Deployment
 from tests.support.processes import CommandResult, run_command
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 CLOSED_ADDRESS = "127.0.0.1:9"
 MISSING_MODEL = "/no/such/model"

@@ -22,7 +22,7 @@ from tests.support.engines import VLLM_036
 from tests.support.fast_tiers import with_fast_tiers
 from tests.support.random_models import write_random_model
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 BYTES_PER_TOKEN = 1_536
 DEVICE_TOKENS = 1_536

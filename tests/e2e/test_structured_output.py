@@ -73,6 +73,7 @@ async def stream(deployment: Deployment, fields: Json, inside_json: asyncio.Even
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("call", [False, True], ids=["JSON answer", "tool call"])
 async def test_answer_is_unchanged_by_killing_its_worker(deployment: Deployment, call: bool) -> None:
     fields = as_call(SCHEMA) if call else as_answer(SCHEMA)
@@ -91,6 +92,7 @@ async def test_answer_is_unchanged_by_killing_its_worker(deployment: Deployment,
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_hostile_schemas_are_refused_while_another_stream_continues(deployment: Deployment) -> None:
     url = deployment.cluster.base_url + "/chat/completions"
     inside_json = asyncio.Event()

@@ -17,7 +17,7 @@ from tests.support.deployment import Deployment
 from tests.support.otlp import ReceivedSpan
 from tests.support.streams import RecordedStream, record_stream
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 ROOT = "POST /v1/completions"
 INFERENCE = "text_completion tiny"

@@ -19,7 +19,7 @@ from tests.e2e.support import TIMEOUT_S
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import start_process
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 SOURCES = ("libs", "services", "cli")
 PACKAGES = {"segue", "segue_router", "segue_worker", "segue_catalog", "segue_ingress", "segue_cli"}

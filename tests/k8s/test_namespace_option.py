@@ -37,7 +37,7 @@ from segue_cli.kubernetes.kubectl import Kubectl
 from tests.k8s.control_plane import ControlPlane
 from tests.support.processes import start_process
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]
 
 TIMEOUT_S = 120
 # It logs its arguments, and refuses those that match $FORBIDDEN as Kubernetes would.

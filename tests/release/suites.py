@@ -1,7 +1,7 @@
 """The six suites of a release, in the order in which `make test-release` runs them.
 
 The runs on the newest dependencies (`make test-newest`, `make test-vllm-newest`) are weekly warnings, and do not decide
-a release. Nor do the targets of the single services, whose tests CI runs and whose images `test-images` starts.
+a release. Nor do the targets of the single services, because the suites include their tests and start their images.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from tests.services.catalog.support.factories import FULL, OTHER_TOKENS, TOKENS,
 from tests.services.catalog.support.server import TIMEOUT_S, VOLUME, RunningCatalog, job_result
 from tests.support.processes import run_command
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 EXIT_USAGE = 2
 EXIT_PENDING = 3

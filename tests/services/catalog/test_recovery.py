@@ -59,7 +59,7 @@ from tests.services.catalog.support.server import (
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import run_command
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 UNOWNED = "segue_catalog_bucket_unowned"
 ETCD_RATIO = "segue_catalog_etcd_ratio"

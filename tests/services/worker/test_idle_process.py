@@ -21,7 +21,7 @@ from tests.services.catalog.support.server import job_result
 from tests.services.worker.harness import TIMEOUT_S
 from tests.services.worker.processes import Process, catalog_process, worker_process
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 Launch = Callable[[Process], Awaitable[Process]]
 OWNER = "ab" * 16

@@ -26,7 +26,7 @@ from tests.simulator.core.schedule import Fault, FaultKind, RequestSpec, Schedul
 from tests.simulator.nodes.ingress import Call
 from tests.simulator.world import World
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 RESTART_MS = 40_000.0
 TEN_MINUTES_MS = 600_000.0

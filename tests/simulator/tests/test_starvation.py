@@ -68,6 +68,7 @@ def reserving_workers(world: World) -> set[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("tenants", "routers", "workers"), [(1, 1, 1), (4, 2, 1), (1, 3, 2), (20, 3, 2)])
 def test_a_large_request_gets_capacity_on_one_worker_while_small_ones_keep_passing(
     tenants: int, routers: int, workers: int
@@ -84,6 +85,7 @@ def test_a_large_request_gets_capacity_on_one_worker_while_small_ones_keep_passi
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_every_request_starts_within_a_bound(seed: int) -> None:
     rng = random.Random(seed)
@@ -101,6 +103,7 @@ def test_every_request_starts_within_a_bound(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("routers", [1, 3])
 def test_a_greedy_tenant_with_large_requests_does_not_stall_the_others(routers: int) -> None:
     greedy = [large(f"g{index}", 2_000 + index, "greedy", CAPACITY, index % routers) for index in range(12)]

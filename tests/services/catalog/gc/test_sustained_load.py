@@ -87,6 +87,7 @@ async def bucket_bytes(catalog: RunningCatalog) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(400)
 async def test_ten_times_the_budget_fills_neither_the_bucket_nor_etcd(catalog: RunningCatalog) -> None:
     fingerprint = (await catalog.register_tenant()).fingerprint

@@ -97,6 +97,7 @@ CALLS = st.tuples(st.just("edit"), st.fixed_dictionaries({}, optional=VALUES))
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", CALL_FORMATS)
 @settings(max_examples=20, phases=[Phase.generate])  # Shrinking takes minutes, and a failure prints its output anyway.
 @given(calls=st.lists(CALLS, min_size=1, max_size=2))

@@ -353,6 +353,7 @@ FRAGMENTS = ["`", "```", "\n```\n", "\n", "\n\n", "x", "shell", " ", *'{}()",:<'
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=1_500)
 @given(st.sampled_from(list(CALL_FORMATS)), st.data(), st.booleans(), st.booleans())
 def test_any_tokens_parse_in_the_same_way_however_they_are_split(
@@ -397,6 +398,7 @@ def count_steps(plan: OutputPlan, text: str) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["qwen3_coder", "mimo", "minimax_m2", "gemma4"])
 def test_a_megabyte_of_near_markers_streams_whole(name: str) -> None:
     plan = plan_of(name)
@@ -410,6 +412,7 @@ def test_a_megabyte_of_near_markers_streams_whole(name: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["qwen3_coder", "mimo", "minimax_m2"])
 @pytest.mark.parametrize("frame", ["value", "open tags", "fragments in fences", "calls and prose", "quoted ends"])
 def test_the_work_grows_linearly(monkeypatch: pytest.MonkeyPatch, name: str, frame: str) -> None:

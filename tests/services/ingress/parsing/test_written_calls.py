@@ -116,6 +116,7 @@ def plan_for(name: str, calls: list[Call]) -> OutputPlan:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", WRITERS)
 @settings(max_examples=100)
 @given(CALLS, st.sets(st.integers(0, 9_999), max_size=30))
@@ -158,6 +159,7 @@ def plain_values(name: str, calls: list[Call]) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", WRITERS)
 @settings(max_examples=150)
 @given(st.data())
@@ -187,6 +189,7 @@ def test_markup_in_a_value_never_changes_what_runs(name: str, data: st.DataObjec
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", WRITERS)
 def test_arguments_stream_and_a_cut_call_stays_a_call(name: str) -> None:
     calls: list[Call] = [("write", {"path": "a.py", "text": "one two"}), ("edit", {"edits": [{"new": "three four"}]})]

@@ -85,6 +85,7 @@ async def test_truncation_drops_old_turns_and_later_turns_keep_the_new_prefix(ap
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("store", [False, True], ids=["resent", "stored"])
 @pytest.mark.parametrize("tool_loop", [False, True], ids=["turns", "tool loop"])
 async def test_truncation_keeps_its_cut_while_a_conversation_grows(api: Api, store: bool, tool_loop: bool) -> None:
@@ -115,6 +116,7 @@ async def test_truncation_keeps_its_cut_while_a_conversation_grows(api: Api, sto
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("sizes", [[150], [600], [40, 40, 900, 200, 40, 2_600]], ids=str)
 async def test_a_cut_moves_only_when_it_no_longer_fits(api: Api, sizes: list[int]) -> None:
     async def count(items: list[Any], **fields: Any) -> int:

@@ -133,6 +133,7 @@ def assert_renders_histories(model: LocalTokenizer) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("template", [name for name in ALL_TEMPLATES if not re.match("idefics|llava", name)])
 def test_every_template_of_trl_is_classified_and_renders_histories(template: str) -> None:
     model = Family(template, "hermes", "</s>").model()

@@ -47,6 +47,7 @@ def unusual_ids(model: LocalTokenizer, text: str) -> list[int]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("special_markers", "with_schema"), [(True, False), (False, False), (True, True)])
 @pytest.mark.parametrize("name", FAMILIES)
 async def test_each_step_repeats_the_previous_prompt_and_answer(

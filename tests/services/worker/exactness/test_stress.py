@@ -17,7 +17,7 @@ from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_
 from tests.support.processes import resident_bytes
 from tests.support.prompts import PromptGenerator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
 
 
 async def cancel_in_phase(worker: ModelWorker, turn: Turn, phase: Phase, delay_s: float) -> bool:

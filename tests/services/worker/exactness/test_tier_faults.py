@@ -19,7 +19,7 @@ from tests.services.worker.kv_transfer.support.faults import RawBucket
 from tests.support.fault_proxy import FaultProxy
 from tests.support.objects import encode_object
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
 
 DAMAGE = ["bit flip", "truncated", "swapped"]
 

@@ -16,7 +16,7 @@ from segue_worker.models.content import IDENTITY_FILE
 from tests.services.worker.models.shards import shard
 from tests.support.hub import COMMIT, MODEL, OLD_COMMIT, Hub, local_hub
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 NEEDED = {
     "config.json": b'{"model_type": "llama"}',

@@ -225,6 +225,7 @@ class Workload:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(st.randoms(), st.sampled_from([(70, 70), (260, 120), (500, 150)]), st.integers(10, 50))
 def test_short_workloads(rng: random.Random, pages: tuple[int, int], num_actions: int) -> None:
@@ -235,6 +236,7 @@ def test_short_workloads(rng: random.Random, pages: tuple[int, int], num_actions
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("pages", "window_pages", "long_prompts"),
     [(130, 130, False), (330, 200, False), (400, 160, True), (600, 250, True)],
@@ -264,6 +266,7 @@ def fill_pool(workload: Workload, conversations: list[list[int]]) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("grows", [False, True])
 def test_every_admitted_request_completes_in_a_nearly_full_pool(soak: bool, grows: bool) -> None:
     seeds = 2_000 if soak else 20

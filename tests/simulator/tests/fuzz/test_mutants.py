@@ -7,7 +7,7 @@ import pytest
 from tests.simulator.fuzz.runner import run_seed
 from tests.simulator.tests.fuzz.mutants import EQUIVALENT, MUTANTS, mutants_reached_by
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
 
 # Without `--soak`: every fence, decline and rejection, but only a few of the table rows, some of which are rare.
 DEFAULT_MUTANTS = {

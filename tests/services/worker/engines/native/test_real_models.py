@@ -19,7 +19,7 @@ from tests.services.worker.engines.native.gemma_gguf import write_trained_gemma
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 from tests.support.prompts import PromptGenerator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 
 
 def generate_and_compare(folder: Path, prompt: list[int]) -> list[int]:

@@ -21,7 +21,7 @@ from segue_worker.engines.native.model.load import inspect
 from segue_worker.models.content import weights_identity
 from tests.services.worker.engines.native.toy_models import SHAPE, TOY_MODELS, write_config, write_toy_model
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 TOKENS = torch.arange(100)[None]  # Longer than the toy models' windows.
 # Fields that transformers may read although a family's config class does not declare them.
