@@ -135,11 +135,11 @@ test-clients: $(VENV)/.runtime $(call environment,clients)
 test-agents: setup $(call environment,agents)
 	@$(BIN)/python -m pytest tests/agents $(ARGS)
 
-# Run CI's tests on the newest dependencies, apart from torch, aetcd and the protos' generator.
+# Run all tests that need no vLLM on the newest dependencies, apart from torch, aetcd and the protos' generator.
 test-newest: $(call environment,newest)
 	@.venvs/newest/bin/python -m pip install --upgrade --upgrade-strategy eager --editable '.[dev]'
 	@.venvs/newest/bin/python -m pip install --upgrade --no-warn-conflicts minio uvicorn
-	@.venvs/newest/bin/python -m pytest $(IN_PARALLEL) -m "not long and not vllm" $(ARGS)
+	@.venvs/newest/bin/python -m pytest $(IN_PARALLEL) -m "not vllm" $(ARGS)
 
 # Run every step of the six suites that has not passed yet, or the named ones (ARGS="compat chaos").
 test-release: setup

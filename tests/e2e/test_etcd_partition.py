@@ -126,11 +126,11 @@ async def test_an_isolated_member_costs_no_worker(s3_server: MinioServer, tmp_pa
                     recovered_s = time.monotonic() - started
                 await asyncio.sleep(0.5)
 
+        # Half of the workers, the router and the ingress have moved to the first catalog.
+        assert first_proxy.connections == WORKERS // 2 + 2
         final_leases = await registrations(records, WORKERS)
         kept = len(leases.items() & final_leases.items())
         print(f"background responses worked from {recovered_s} s on, and {kept} of {WORKERS} leases never lapsed")
         assert recovered_s is not None and recovered_s < RECOVERY_S
         assert set(final_leases) == set(leases)
         assert not await isolated.has_leader() and member_proxies[isolated].connections == 0
-        # Half of the workers, the router and the ingress have moved to the first catalog.
-        assert first_proxy.connections == WORKERS // 2 + 2

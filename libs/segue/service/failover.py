@@ -3,14 +3,14 @@
 gRPC keeps a connection for as long as its server answers pings. An etcd member that is cut off from its peers still
 answers them, and so does a catalog that has lost etcd. This channel therefore probes its server every two seconds:
 
-1. After two failed probes in a row, it searches. It opens a second connection to each address in turn, and probes that.
+1. After two failed probes in a row, it searches. It opens a new connection to each address in turn, and probes that.
 2. If such a probe succeeds, new calls use the new connection. Watches (streaming RPCs named `Watch*`) end with
    UNAVAILABLE, so that their callers open them again. Other running calls finish where they are.
 3. Otherwise it keeps the old connection and searches again, with backoff. So if no server works, calls go where they
    would have gone anyway, and a call that does not need the server's broken dependency still succeeds.
 
 One address may stand for several servers, as a DNS name or a load balancer does. Each connection then meets one by
-chance, so a search ends with the address that is in use.
+chance. A search therefore also tries the current address, after all the others.
 
 gRPC's own health checking cannot replace this. It needs the address of every server, fails all calls when none is
 healthy, and moves no watch. etcd also reports an isolated member as healthy.
@@ -119,7 +119,7 @@ class FailoverChannel(SwitchingChannel):
             self._failing_since = None
 
     async def _search(self) -> bool:
-        """Move to the first address after the current one whose server works, and return whether there is one."""
+        """Try each address once, the current one last. Move to the first that works, and return whether one does."""
         after_current = self._addresses.index(self.address) + 1
         for address in self._addresses[after_current:] + self._addresses[:after_current]:
             if await self._try_address(address):

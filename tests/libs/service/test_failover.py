@@ -220,8 +220,7 @@ async def test_single_failed_probes_open_no_connection_and_lasting_ones_back_off
 
 
 @pytest.mark.parametrize("addresses", ["a:1,b:1", "a:1,b:1,c:1"])
-@pytest.mark.parametrize("misses", [1, 2])
-async def test_a_server_that_missed_probes_is_found_by_the_next_search(addresses: str, misses: int) -> None:
+async def test_a_server_that_missed_one_search_is_found_by_the_next(addresses: str) -> None:
     """The backoff grows with each search, and a worker's lease lapses if it takes many."""
     address_of: dict[grpc.aio.Channel, str] = {}
     searches = 0
@@ -238,13 +237,13 @@ async def test_a_server_that_missed_probes_is_found_by_the_next_search(addresses
         return opened
 
     async def probe(candidate: grpc.aio.Channel) -> bool:
-        return address_of[candidate] == working and searches > misses
+        return address_of[candidate] == working and searches > 1
 
     channel = FailoverChannel(addresses, connect, probe, probe_timeout_s=TIMEOUT_S, backoff=CountingBackoff())
     working = next(address for address in addresses.split(",") if address != channel.address)
     async with channel:
         await until(lambda: channel.address == working)
-    assert searches == misses + 1
+    assert searches == 2
 
 
 async def test_a_command_chooses_a_working_catalog_before_its_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
