@@ -30,7 +30,7 @@ from segue.contracts.v1 import (
     worker_pb2_grpc,
 )
 from segue.secrets.certificates import Authority
-from segue.service.access import ALLOWED_ROLES, HIDDEN_FROM_VIEWERS, SERVER_ROLES, Role
+from segue.service.access import ALLOWED_ROLES, SERVER_ROLES, Role
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from segue_cli.demo.admin_client import read_metric
@@ -41,7 +41,7 @@ from tests.support.certificates import Pki, transport_in
 from tests.support.deployment import Deployment
 from tests.support.router_client import Tenant, generate_request
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
@@ -173,6 +173,7 @@ async def restore_from_a_peer(secured: Secured, seed: int) -> None:
     assert "PEER" in str(share) and share.tokens == 2 * CHUNK_TOKENS
 
 
+@pytest.mark.long
 async def test_documented_commands_work_with_an_operator_certificate(secured: Secured) -> None:
     await check_every_command(secured.deployment)
 
@@ -259,22 +260,6 @@ async def test_viewer_sees_no_chunk_hash_or_salt(secured: Secured) -> None:
 
     assert await digests_seen_by(Role.VIEWER) == public
     assert await digests_seen_by(Role.OPERATOR) > public
-
-
-def test_no_response_type_of_a_viewer_can_hold_tokens_salts_or_bytes() -> None:
-    def visible_fields(message: Any) -> Iterator[Any]:
-        for field in message.fields:
-            if field.full_name not in HIDDEN_FROM_VIEWERS:
-                yield from visible_fields(field.message_type) if field.message_type else [field]
-
-    assert all(DESCRIPTORS.FindFieldByName(name) for name in HIDDEN_FROM_VIEWERS)
-    for path, roles in ALLOWED_ROLES.items():
-        if Role.VIEWER in roles and path.startswith("/segue."):
-            for field in visible_fields(DESCRIPTORS.FindMethodByName(path[1:].replace("/", ".")).output_type):
-                assert field.type != field.TYPE_BYTES, field.full_name
-                assert not (field.is_repeated and "token" in field.name), field.full_name
-                assert not re.search("salt|tenant|sha256|parent", field.name), field.full_name
-                assert field.containing_type.name != "PurgeRecord", field.full_name
 
 
 async def test_reading_a_prompt_joining_as_a_worker_and_purging_are_refused(secured: Secured) -> None:

@@ -1,10 +1,11 @@
-"""Mutual TLS on real sockets: which clients are admitted, which files are rejected, and rotation under open streams."""
+"""Mutual TLS: which clients are admitted, what each role may call and see, unusable files, and rotation."""
 
 from __future__ import annotations
 
+import re
 import tempfile
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -13,9 +14,11 @@ from typing import Any
 
 import grpc
 import pytest
+from google.protobuf.json_format import ParseDict
 
+from segue.contracts.v1 import catalog_pb2, cleanup_pb2, decisions_pb2, router_pb2, worker_pb2
 from segue.secrets.certificates import Authority, Issued
-from segue.service.access import ALLOWED_ROLES, Role
+from segue.service.access import ALLOWED_ROLES, HIDDEN_FROM_VIEWERS, Role
 from segue.service.auth.tls_files import TlsFileError
 from segue.service.channel import open_channel
 from segue.service.grpc_server import GrpcServer
@@ -39,7 +42,9 @@ def immediate_reloads_and_test_methods(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def served(transport: Transport, listen: str = "127.0.0.1:0") -> AsyncIterator[GrpcServer]:
+async def served(
+    transport: Transport, listen: str = "127.0.0.1:0", register: Any = register
+) -> AsyncIterator[GrpcServer]:
     server = GrpcServer(listen, transport)
     server.add(Faulty(), register, "test.Faulty")
     await server.start()
@@ -108,6 +113,137 @@ async def test_unlisted_method_is_denied(tmp_path: Path, kind: str, monkeypatch:
         refused = channel.unary_stream(f"/test.Faulty/{kind}")(b"hi", timeout=60)
         assert await refused.code() is grpc.StatusCode.PERMISSION_DENIED
         assert server.access.counters[f"test.Faulty/{kind}", "router"].denied == 1
+
+
+def rpcs(service: str, *methods: str) -> set[str]:
+    return {f"/segue.v1.{service}/{method}" for method in methods}
+
+
+HEALTH_CHECK = "/grpc.health.v1.Health/Check"
+VIEWER_RPCS = {
+    HEALTH_CHECK,
+    "/grpc.health.v1.Health/List",
+    "/grpc.health.v1.Health/Watch",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+    *rpcs("Router", "ListWorkers", "GetPool"),
+    *rpcs("Worker", "Describe"),
+    *rpcs("Catalog", "WatchEndpoints", "ResolveName", "ListModels", "GetCleanupRules", "ListDecisions", "GetDecision"),
+}
+# This repeats `ALLOWED_ROLES` on purpose. Before you add an RPC, check it against "Roles" in SECURITY.md.
+RPCS_BY_ROLE = {
+    Role.VIEWER: VIEWER_RPCS,
+    Role.INGRESS: {
+        HEALTH_CHECK,
+        *rpcs("Router", "Attach"),
+        *rpcs("Catalog", "ListModels", "GetBundle", "KeepImages"),
+        *rpcs("Catalog", "PutResponse", "GetResponse", "DeleteResponse", "GetResponseUsage"),
+        *rpcs("Catalog", "StartBackground", "SyncBackground", "FinishBackground", "CancelBackground", "ReadBackground"),
+        *rpcs("Catalog", "RenewBackgroundLease", "ReleaseBackgroundLease"),
+    },
+    Role.ROUTER: {
+        HEALTH_CHECK,
+        *rpcs("Worker", "Attach", "Generate"),
+        *rpcs("Catalog", "WatchEndpoints", "ResolveName", "Lookup", "AppendDecisions"),
+    },
+    Role.WORKER: {
+        HEALTH_CHECK,
+        *rpcs("Worker", "FetchChunk"),
+        *rpcs("Catalog", "Register", "KeepAlive", "Deregister", "WatchEndpoints", "PutBundle"),
+        *rpcs("Catalog", "Lookup", "Publish", "RecordUse", "GetCleanupRules", "ConfirmPurges"),
+    },
+    Role.CATALOG: {HEALTH_CHECK},
+    Role.OPERATOR: {
+        *VIEWER_RPCS,
+        *rpcs("Router", "Generate", "Cancel", "Explain", "DrainEndpoint", "SwapGeneration", "SetPoolPolicy"),
+        *rpcs("Worker", "Generate", "Drain"),
+        *rpcs("Catalog", "SetName", "GetBundle", "Lookup", "ListChunks"),
+        *rpcs("Catalog", "SetRetention", "CollectGarbage", "Purge", "Rebuild", "Repair"),
+    },
+}
+
+
+@pytest.mark.parametrize("role", Role)
+async def test_a_role_may_call_exactly_its_rpcs(role: Role) -> None:
+    allowed = {path for path, roles in ALLOWED_ROLES.items() if role in roles and not path.startswith("/test.")}
+    assert allowed == RPCS_BY_ROLE[role]
+
+
+HEARTBEAT = {
+    "resident": [{"hash": "secret"}],
+    "gone": [{"hash": "secret"}],
+    "held": [{"added": [1]}],
+    "load": {
+        "active": 3,
+        "dominant_tenant": "secret",
+        "background_tenants": ["secret"],
+        "starvation_reservations": [{"tenant": "secret"}],
+    },
+}
+
+
+@pytest.mark.parametrize("kind", ["Unary", "Generator"])
+@pytest.mark.parametrize(
+    ("response_type", "fields", "visible_fields"),
+    [
+        (
+            worker_pb2.DescribeResponse,
+            {"observation": HEARTBEAT},
+            {"observation": {"load": {"active": 3, "dominant_tenant": "[withheld]"}}},
+        ),
+        (
+            decisions_pb2.DecisionRecord,
+            {"ranked": [{"worker": "w", "prefix_hash": "secret"}], "attempts": [{"detail": "secret"}]},
+            {"ranked": [{"worker": "w", "prefix_hash": "[withheld]"}], "attempts": [{"detail": "[withheld]"}]},
+        ),
+        (cleanup_pb2.CleanupRules, {"version": "1", "purges": [{"owner": "secret"}]}, {"version": "1"}),
+    ],
+    ids=["heartbeat", "decision", "purges"],
+)
+async def test_hashes_and_tenants_are_withheld_only_from_viewers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, response_type: Any, fields: Any, visible_fields: Any
+) -> None:
+    response = ParseDict(fields, response_type())
+
+    async def unary(_request: bytes, _context: Any) -> Any:
+        return response
+
+    async def generator(_request: bytes, _context: Any) -> AsyncIterator[Any]:
+        yield response
+
+    def register_handlers(_servicer: Faulty, server: grpc.aio.Server) -> None:
+        serialize = response_type.SerializeToString
+        handlers = {
+            "Unary": grpc.unary_unary_rpc_method_handler(unary, response_serializer=serialize),
+            "Generator": grpc.unary_stream_rpc_method_handler(generator, response_serializer=serialize),
+        }
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Faulty", handlers),))
+
+    path = f"/test.Faulty/{kind}"
+    monkeypatch.setitem(ALLOWED_ROLES, path, {Role.VIEWER, Role.OPERATOR})
+    pki = Pki(tmp_path)
+    async with served(pki(Role.WORKER), register=register_handlers) as server:
+        # The operator comes second, so that it would notice a change to the handler's own message.
+        for role, expected in ((Role.VIEWER, visible_fields), (Role.OPERATOR, fields)):
+            async with open_channel(server.target, pki(role), Role.WORKER) as channel:
+                (received,) = [data async for data in channel.unary_stream(path)(b"", timeout=60)]
+            assert response_type.FromString(received) == ParseDict(expected, response_type())
+
+
+async def test_no_response_type_of_a_viewer_can_hold_tokens_salts_or_bytes() -> None:
+    def visible_fields(message: Any) -> Iterator[Any]:
+        for field in message.fields:
+            if field.full_name not in HIDDEN_FROM_VIEWERS:
+                yield from visible_fields(field.message_type) if field.message_type else [field]
+
+    (descriptors,) = {module.DESCRIPTOR.pool for module in (catalog_pb2, router_pb2, worker_pb2)}
+    assert all(descriptors.FindFieldByName(name) for name in HIDDEN_FROM_VIEWERS)
+    for path, roles in ALLOWED_ROLES.items():
+        if Role.VIEWER in roles and path.startswith("/segue."):
+            for field in visible_fields(descriptors.FindMethodByName(path[1:].replace("/", ".")).output_type):
+                assert field.type != field.TYPE_BYTES, field.full_name
+                assert not (field.is_repeated and "token" in field.name), field.full_name
+                assert not re.search("salt|tenant|sha256|parent", field.name), field.full_name
+                assert field.containing_type.name != "PurgeRecord", field.full_name
 
 
 UNUSABLE = {
