@@ -80,6 +80,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     from tests.support.engines import VLLM_INSTALLED
     from tests.support.sampling import outside_sample
 
+    for item in items:
+        if item.get_closest_marker("long"):
+            item.add_marker(pytest.mark.slow)
     for item in outside_sample(items):
         item.add_marker(pytest.mark.slow)
     for item in items:
