@@ -40,7 +40,7 @@ class ServedModel:
         name: The model's name in the API.
         aliases: Further names that the API accepts for it.
         workers: The registered workers that can serve it.
-        max_context: The longest context among its variants, in tokens.
+        max_context: The longest context among its workers, or the last known if it has none, in tokens.
         fingerprints: Its variants, in order of preference.
     """
 
@@ -124,7 +124,6 @@ async def _list_endpoints(stub: Any) -> Sequence[registration_pb2.Endpoint]:
 def _summarize(
     listing: registration_pb2.ListModelsResponse, endpoints: Sequence[registration_pb2.Endpoint]
 ) -> list[ServedModel]:
-    contexts = {model.fingerprint: model.max_context for model in listing.models}
     summaries = []
     for served in listing.names:
         fingerprints = set(served.fingerprints)
@@ -133,7 +132,7 @@ def _summarize(
                 name=served.name,
                 aliases=sorted({alias for bundle in served.bundles for alias in bundle.aliases}),
                 workers=[endpoint.worker for endpoint in endpoints if fingerprints.intersection(endpoint.models)],
-                max_context=max((contexts.get(fingerprint, 0) for fingerprint in fingerprints), default=0),
+                max_context=served.max_context,
                 fingerprints=list(served.fingerprints),
             )
         )

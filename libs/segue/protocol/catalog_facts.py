@@ -81,6 +81,11 @@ class Model:
     vocab_size: int = 0
 
     @property
+    def is_remote(self) -> bool:
+        """Whether the remote engine serves this variant."""
+        return self.variant.partition(".")[0] == REMOTE_DEVICE
+
+    @property
     def chunking(self) -> Chunking:
         """The lengths of the model's chunks and tails. The catalog checks `chunk_tokens` against them."""
         return common_chunking(group.chunking for group in self.groups)
@@ -118,6 +123,7 @@ class Endpoint:
     names: tuple[str, ...] = ()  # The names under which it serves its models.
     aliases: tuple[str, ...] = ()  # Further names, from its bundle.
     non_preemptible_features: tuple[str, ...] = ()  # Sampling features that it resumes only approximately or slowly.
+    max_context: int = 0  # In tokens. The catalog copies it from the registered models.
 
 
 @dataclass(frozen=True, slots=True)

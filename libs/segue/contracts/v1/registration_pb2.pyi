@@ -45,7 +45,7 @@ class Model(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[LayerGroup, _Mapping]]] = ..., chunk_tokens: _Optional[int] = ..., weights_hash: _Optional[str] = ..., variant: _Optional[str] = ..., max_context: _Optional[int] = ..., vocab_size: _Optional[int] = ...) -> None: ...
 
 class Endpoint(_message.Message):
-    __slots__ = ("worker", "epoch", "address", "zone", "family", "models", "capacity_pages", "volume_id", "bundle", "tokenizer", "names", "aliases", "non_preemptible_features")
+    __slots__ = ("worker", "epoch", "address", "zone", "family", "models", "capacity_pages", "volume_id", "bundle", "tokenizer", "names", "aliases", "non_preemptible_features", "max_context")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -59,6 +59,7 @@ class Endpoint(_message.Message):
     NAMES_FIELD_NUMBER: _ClassVar[int]
     ALIASES_FIELD_NUMBER: _ClassVar[int]
     NON_PREEMPTIBLE_FEATURES_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONTEXT_FIELD_NUMBER: _ClassVar[int]
     worker: str
     epoch: int
     address: str
@@ -72,7 +73,8 @@ class Endpoint(_message.Message):
     names: _containers.RepeatedScalarFieldContainer[str]
     aliases: _containers.RepeatedScalarFieldContainer[str]
     non_preemptible_features: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., family: _Optional[str] = ..., models: _Optional[_Iterable[str]] = ..., capacity_pages: _Optional[int] = ..., volume_id: _Optional[str] = ..., bundle: _Optional[str] = ..., tokenizer: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., aliases: _Optional[_Iterable[str]] = ..., non_preemptible_features: _Optional[_Iterable[str]] = ...) -> None: ...
+    max_context: int
+    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., family: _Optional[str] = ..., models: _Optional[_Iterable[str]] = ..., capacity_pages: _Optional[int] = ..., volume_id: _Optional[str] = ..., bundle: _Optional[str] = ..., tokenizer: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., aliases: _Optional[_Iterable[str]] = ..., non_preemptible_features: _Optional[_Iterable[str]] = ..., max_context: _Optional[int] = ...) -> None: ...
 
 class RegisterRequest(_message.Message):
     __slots__ = ("endpoint", "models", "names", "epoch")
@@ -171,18 +173,20 @@ class ListModelsRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ServedName(_message.Message):
-    __slots__ = ("name", "fingerprints", "bundles", "has_workers", "non_preemptible_features")
+    __slots__ = ("name", "fingerprints", "bundles", "has_workers", "non_preemptible_features", "max_context")
     NAME_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINTS_FIELD_NUMBER: _ClassVar[int]
     BUNDLES_FIELD_NUMBER: _ClassVar[int]
     HAS_WORKERS_FIELD_NUMBER: _ClassVar[int]
     NON_PREEMPTIBLE_FEATURES_FIELD_NUMBER: _ClassVar[int]
+    MAX_CONTEXT_FIELD_NUMBER: _ClassVar[int]
     name: str
     fingerprints: _containers.RepeatedScalarFieldContainer[str]
     bundles: _containers.RepeatedCompositeFieldContainer[BundleRef]
     has_workers: bool
     non_preemptible_features: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., fingerprints: _Optional[_Iterable[str]] = ..., bundles: _Optional[_Iterable[_Union[BundleRef, _Mapping]]] = ..., has_workers: _Optional[bool] = ..., non_preemptible_features: _Optional[_Iterable[str]] = ...) -> None: ...
+    max_context: int
+    def __init__(self, name: _Optional[str] = ..., fingerprints: _Optional[_Iterable[str]] = ..., bundles: _Optional[_Iterable[_Union[BundleRef, _Mapping]]] = ..., has_workers: _Optional[bool] = ..., non_preemptible_features: _Optional[_Iterable[str]] = ..., max_context: _Optional[int] = ...) -> None: ...
 
 class ListModelsResponse(_message.Message):
     __slots__ = ("names", "models")

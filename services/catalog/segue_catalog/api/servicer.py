@@ -112,7 +112,8 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
         self, request: registration_pb2.ResolveNameRequest, context: Any
     ) -> registration_pb2.ResolveNameResponse:
         with rpc_scope(self.metrics, "ResolveName"):
-            return await self.models.resolve_name(request.name)
+            endpoint_map = await self.endpoint_watcher.current()
+            return await self.models.resolve_name(request.name, endpoint_map.endpoints)
 
     async def SetName(self, request: registration_pb2.SetNameRequest, context: Any) -> registration_pb2.SetNameResponse:
         with rpc_scope(self.metrics, "SetName"):

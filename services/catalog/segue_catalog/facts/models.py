@@ -11,6 +11,10 @@ The tokenizer and chat template belong to a name's workers and not to a fingerpr
 cache of given token ids. Each worker's `Endpoint` message names its bundle. Each name also keeps a fallback bundle in
 etcd, so that ingresses can still tokenize while the name has no worker.
 
+Workers of one variant can have different context lengths. A variant or a name has the longest among its registered
+workers. A name without workers has its last known context, which is stored with its fallback bundle. A variant without
+workers has the longest that was ever registered, so that routers let its streams wait for a worker to return.
+
 The `encode_*` functions build the etcd values that a worker's registration writes. `RegisteredModels` reads them.
 """
 
@@ -18,7 +22,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from cachetools import LRUCache
 
@@ -73,17 +77,20 @@ def decode_model(stored: KeyValue) -> Model:
 
 
 def encode_model(model: registration_pb2.Model, stored: KeyValue | None) -> bytes:
-    """Return the etcd value that registers `model` in place of the stored one.
+    """Return the etcd value that registers `model` in place of the stored one, with the longer of their contexts.
 
     Raises:
         ModelMismatchError: If an immutable field differs from the stored model.
     """
-    if stored is not None:
-        registered = registration_pb2.Model.FromString(stored.value)
-        for field in _IMMUTABLE_FIELDS:
-            if getattr(registered, field) != getattr(model, field):
-                raise ModelMismatchError(model.fingerprint, field)
-    return encode_proto(model)
+    if stored is None:
+        return encode_proto(model)
+    registered = registration_pb2.Model.FromString(stored.value)
+    for field in _IMMUTABLE_FIELDS:
+        if getattr(registered, field) != getattr(model, field):
+            raise ModelMismatchError(model.fingerprint, field)
+    registered.weights_hash = model.weights_hash
+    registered.max_context = max(registered.max_context, model.max_context)
+    return encode_proto(registered)
 
 
 def encode_extended_name(
@@ -107,14 +114,15 @@ def encode_extended_name(
     return encode_json(merged)
 
 
-def encode_fallback_bundle(endpoint: registration_pb2.Endpoint) -> bytes:
-    """Return the etcd value that keeps a worker's bundle for the time when its name has no worker."""
+def encode_fallback_bundle(endpoint: registration_pb2.Endpoint, max_context: int) -> bytes:
+    """Return the etcd value that keeps a worker's bundle and a name's context for when the name has no worker."""
     kept = registration_pb2.Endpoint(
         models=endpoint.models,
         bundle=endpoint.bundle,
         tokenizer=endpoint.tokenizer,
         aliases=endpoint.aliases,
         non_preemptible_features=endpoint.non_preemptible_features,
+        max_context=max_context,
     )
     return encode_proto(kept)
 
@@ -154,8 +162,10 @@ class RegisteredModels:
             self._models[fingerprint] = decode_model(stored)
         return self._models[fingerprint]
 
-    async def resolve_name(self, name: str) -> registration_pb2.ResolveNameResponse:
-        """Return the models behind a served name.
+    async def resolve_name(
+        self, name: str, endpoints: Sequence[registration_pb2.Endpoint]
+    ) -> registration_pb2.ResolveNameResponse:
+        """Return the models behind a served name, with the contexts of the registered `endpoints`.
 
         Raises:
             UnknownNameError: If the name does not exist.
@@ -165,7 +175,8 @@ class RegisteredModels:
         if stored is None:
             raise UnknownNameError(name)
         result = await self._etcd.read([Get(self._keys.model(fingerprint)) for fingerprint in json.loads(stored.value)])
-        models = [registration_pb2.Model.FromString(kv.value) for kvs in result.reads for kv in kvs]
+        live_contexts = _live_contexts(endpoints)
+        models = [_describe_model(kv, live_contexts) for kvs in result.reads for kv in kvs]
         return registration_pb2.ResolveNameResponse(models=models)
 
     async def set_name(self, request: registration_pb2.SetNameRequest) -> registration_pb2.SetNameResponse:
@@ -197,8 +208,8 @@ class RegisteredModels:
             raise UnknownModelError(unknown)
         return registration_pb2.SetNameResponse()
 
-    async def list_models(self, endpoints: Iterable[registration_pb2.Endpoint]) -> registration_pb2.ListModelsResponse:
-        """Return all served names and models from one snapshot, with the bundles of the registered `endpoints`."""
+    async def list_models(self, endpoints: Sequence[registration_pb2.Endpoint]) -> registration_pb2.ListModelsResponse:
+        """Return all served names and models from one snapshot, with the bundles and contexts of `endpoints`."""
         keys = self._keys
         result = await self._etcd.read([GetPrefix(keys.names), GetPrefix(keys.models), GetPrefix(keys.bundles)])
         names, models, bundles = result.reads
@@ -209,14 +220,47 @@ class RegisteredModels:
                 for fingerprint in endpoint.models:
                     workers_by_fingerprint[fingerprint].append(endpoint)
 
-        response = registration_pb2.ListModelsResponse()
+        live_contexts = _live_contexts(endpoints)
+        response = registration_pb2.ListModelsResponse(models=[_describe_model(kv, live_contexts) for kv in models])
+        variant_contexts = {model.fingerprint: model.max_context for model in response.models}
         for kv in names:
             name = kv.key.removeprefix(keys.names).decode()
             fingerprints = json.loads(kv.value)
             workers = [endpoint for fingerprint in fingerprints for endpoint in workers_by_fingerprint[fingerprint]]
-            response.names.append(_describe_name(name, fingerprints, workers, fallbacks.get(keys.bundle(name))))
-        response.models.extend(registration_pb2.Model.FromString(kv.value) for kv in models)
+            fallback = fallbacks.get(keys.bundle(name))
+            served = _describe_name(name, fingerprints, workers, fallback)
+            served.max_context = _name_context(fingerprints, live_contexts, fallback, variant_contexts)
+            response.names.append(served)
         return response
+
+
+def _live_contexts(endpoints: Iterable[registration_pb2.Endpoint]) -> dict[str, int]:
+    """Return the longest context among each variant's workers, by fingerprint."""
+    contexts: dict[str, int] = {}
+    for endpoint in endpoints:
+        for fingerprint in endpoint.models:
+            contexts[fingerprint] = max(endpoint.max_context, contexts.get(fingerprint, 0))
+    return contexts
+
+
+def _describe_model(stored: KeyValue, live_contexts: Mapping[str, int]) -> registration_pb2.Model:
+    """Return a stored variant, with the context of its workers if it has any."""
+    model = registration_pb2.Model.FromString(stored.value)
+    model.max_context = live_contexts.get(model.fingerprint) or model.max_context
+    return model
+
+
+def _name_context(
+    fingerprints: Sequence[str],
+    live_contexts: Mapping[str, int],
+    fallback: registration_pb2.Endpoint | None,
+    variant_contexts: Mapping[str, int],
+) -> int:
+    """Return a name's context from the first source that has one: its workers, its fallback bundle or its variants."""
+    context = max(live_contexts.get(fingerprint, 0) for fingerprint in fingerprints)
+    if not context and fallback and set(fallback.models) & set(fingerprints):
+        context = fallback.max_context
+    return context or max(variant_contexts.get(fingerprint, 0) for fingerprint in fingerprints)
 
 
 def _describe_name(

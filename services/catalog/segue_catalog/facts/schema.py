@@ -10,8 +10,8 @@ Models:
     names/<name>                         The name's fingerprints, as a JSON list, until SetName deletes the name.
     names-version                        Empty. It is rewritten when a name gains a variant, so that a running
                                          collection does not delete that variant.
-    bundles/<name>                       The bundle to use while the name has no worker, as part of a protobuf Endpoint.
-                                         It is deleted with the name.
+    bundles/<name>                       The bundle and the context length to use while the name has no worker, as part
+                                         of a protobuf Endpoint. It is deleted with the name.
     unused-bundles/<digest>              The Unix ms at which a bundle was found unused, or "deleting". It exists until
                                          the bundle is used again or deleted.
 

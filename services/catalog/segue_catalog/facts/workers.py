@@ -81,7 +81,7 @@ class WorkerRegistrar:
     async def _try_register(
         self, request: registration_pb2.RegisterRequest, lease: int, serving_lease: int, ttl_s: int
     ) -> registration_pb2.RegisterResponse | None:
-        """Make one attempt at the registration. Return None if another write has changed any key that was read."""
+        """Make one attempt at the registration. Return None if it has conflicted with another write."""
         keys = self._keys
         worker = request.endpoint.worker
         fingerprints = [model.fingerprint for model in request.models]
@@ -90,8 +90,10 @@ class WorkerRegistrar:
         for name, fingerprint in zip(request.names, fingerprints, strict=True):
             fingerprints_by_name.setdefault(name, []).append(fingerprint)
         epoch_key = keys.epoch(worker)
-        read_keys = [epoch_key, *map(keys.model, fingerprints), *map(keys.name, fingerprints_by_name)]
-        stored = (await self._etcd.read([Get(key) for key in read_keys])).by_key()
+        compared_keys = [epoch_key, *map(keys.model, fingerprints), *map(keys.name, fingerprints_by_name)]
+        # Every registration rewrites these keys, so comparing them would make the workers of a name conflict.
+        fallback_keys = [keys.bundle(name) for name in fingerprints_by_name]
+        stored = (await self._etcd.read([Get(key) for key in compared_keys + fallback_keys])).by_key()
 
         stored_epoch = int(stored[epoch_key].value) if epoch_key in stored else 0
         epoch = self._choose_epoch(request, stored_epoch)
@@ -115,12 +117,13 @@ class WorkerRegistrar:
         endpoint.epoch = epoch
         endpoint.models[:] = fingerprints
         endpoint.names[:] = list(fingerprints_by_name)
+        endpoint.max_context = max((model.max_context for model in request.models), default=0)
         writes.append(Put(keys.endpoint(worker), encode_proto(endpoint), lease))
         serving = registration_pb2.Endpoint(worker=worker, epoch=epoch, volume_id=endpoint.volume_id)
         writes.append(Put(keys.serving_worker(worker), encode_proto(serving), serving_lease))
-        writes += self._fallback_bundle_writes(endpoint)
+        writes += await self._fallbacks_on_joining(endpoint, [stored[key] for key in fallback_keys if key in stored])
 
-        compare = [Unchanged.since_read(key, stored.get(key)) for key in read_keys]
+        compare = [Unchanged.since_read(key, stored.get(key)) for key in compared_keys]
         result = await self._etcd.transact(compare=compare, success=writes)
         if not result.succeeded:
             return None
@@ -192,12 +195,7 @@ class WorkerRegistrar:
                 await self._delete_serving_key(request.worker, request.epoch)
                 return registration_pb2.DeregisterResponse()
 
-            # A name's fallback bundle is taken from a worker that stays. After a rollout, the fallback would otherwise
-            # be the bundle of the last old worker to leave.
-            staying = [
-                other for other in await read_endpoints(self._etcd, self._keys) if other.worker != request.worker
-            ]
-            bundle_writes = self._fallback_bundle_writes(endpoint, staying)
+            bundle_writes = await self._fallbacks_on_leaving(endpoint)
             writes: list[Put | Delete] = [Delete(key), Delete(serving_key), *bundle_writes]
             result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=writes)
             return registration_pb2.DeregisterResponse() if result.succeeded else None
@@ -211,21 +209,42 @@ class WorkerRegistrar:
         if stored is not None and registration_pb2.Endpoint.FromString(stored.value).epoch == epoch:
             await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=[Delete(key)])
 
-    def _fallback_bundle_writes(
-        self, endpoint: registration_pb2.Endpoint, staying: Sequence[registration_pb2.Endpoint] = ()
-    ) -> list[Put]:
-        """Return the writes that store a fallback bundle for each of a worker's names, for use when it has no workers.
+    async def _fallbacks_on_joining(self, endpoint: registration_pb2.Endpoint, stored: Sequence[KeyValue]) -> list[Put]:
+        """Return the writes that replace the `stored` fallback bundles of a registering worker's names.
 
-        The fallback is the bundle of `endpoint`. If that worker is leaving, and some of the `staying` workers have the
-        same name, the bundle of the newest of them is used instead.
+        Each name gets this worker's bundle, and the longest context among its workers.
         """
+        if not endpoint.bundle:
+            return []
+        workers = [endpoint]
+        # A worker with a longer context would have stored it, so the other workers are rarely read.
+        if any(registration_pb2.Endpoint.FromString(kv.value).max_context > endpoint.max_context for kv in stored):
+            workers += await self._other_workers(endpoint.worker)
+
         writes = []
         for name in endpoint.names:
-            same_name = (other for other in staying if other.bundle and name in other.names)
-            source = max(same_name, key=lambda other: other.epoch, default=endpoint)
-            if source.bundle:
-                writes.append(Put(self._keys.bundle(name), encode_fallback_bundle(source)))
+            max_context = max(worker.max_context for worker in workers if name in worker.names)
+            writes.append(Put(self._keys.bundle(name), encode_fallback_bundle(endpoint, max_context)))
         return writes
+
+    async def _fallbacks_on_leaving(self, endpoint: registration_pb2.Endpoint) -> list[Put]:
+        """Return the writes that replace the fallback bundles of a deregistering worker's names.
+
+        Each name gets the newest bundle and the longest context among the workers that stay, if any do. After a
+        rollout, the fallback would otherwise describe the last old worker to leave.
+        """
+        staying = await self._other_workers(endpoint.worker)
+        writes = []
+        for name in endpoint.names:
+            workers = [other for other in staying if other.bundle and name in other.names] or [endpoint]
+            newest = max(workers, key=lambda worker: worker.epoch)
+            max_context = max(worker.max_context for worker in workers)
+            if newest.bundle:
+                writes.append(Put(self._keys.bundle(name), encode_fallback_bundle(newest, max_context)))
+        return writes
+
+    async def _other_workers(self, worker: str) -> list[registration_pb2.Endpoint]:
+        return [other for other in await read_endpoints(self._etcd, self._keys) if other.worker != worker]
 
 
 async def read_endpoints(etcd: EtcdClient, keys: Keys) -> list[registration_pb2.Endpoint]:

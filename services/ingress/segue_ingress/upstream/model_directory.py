@@ -49,7 +49,7 @@ class ListedModel:
 
     name: str
     max_context: int
-    """The longest context among the variants, in tokens."""
+    """The longest context among its workers, or the last known if it has none, in tokens."""
     vocab_size: int
     fingerprints: tuple[str, ...]
     bundles: tuple[BundleRef, ...]
@@ -124,6 +124,10 @@ class ModelDirectory:
     def list_models(self) -> list[ListedModel]:
         """Return the served models, sorted by name."""
         return [self._models[name] for name in sorted(self._models)]
+
+    def list_aliases(self) -> dict[str, str]:
+        """Return the served models' names by their aliases, as `ModelNames.exact_aliases` does."""
+        return self._names.exact_aliases()
 
     async def text_only_reasons(self, models: Sequence[ListedModel]) -> list[str | None]:
         """Return one of three values for each model.
@@ -241,7 +245,7 @@ class ModelDirectory:
             previous = self._models.get(entry.name)
             served[entry.name] = ListedModel(
                 name=entry.name,
-                max_context=max(variant.max_context for variant in variants),
+                max_context=entry.max_context,
                 vocab_size=max(variant.vocab_size for variant in variants),
                 fingerprints=tuple(variant.fingerprint for variant in variants),
                 bundles=tuple(entry.bundles),

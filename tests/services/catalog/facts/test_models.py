@@ -21,7 +21,9 @@ async def test_registration_records_models_and_appends_them_to_their_name(catalo
     assert await resolve(catalog) == [first, second]
     listing = await catalog.stub.ListModels(registration_pb2.ListModelsRequest())
     assert list(listing.names) == [
-        registration_pb2.ServedName(name="gemma", fingerprints=[first.fingerprint, second.fingerprint])
+        registration_pb2.ServedName(
+            name="gemma", fingerprints=[first.fingerprint, second.fingerprint], max_context=32_768
+        )
     ]
     assert list(listing.models) == [second, first]
     endpoint = (await catalog.wait_for_workers("w-1", "w-2")).endpoints[1]
@@ -41,7 +43,9 @@ async def test_context_and_config_of_a_model_can_change_but_its_variant_cannot(c
     mismatch = registration("w-2", make_model(fingerprint, variant="cuda.1"))
     assert "variant" in (await expect_error(catalog.stub.Register(mismatch), "FAILED_PRECONDITION")).message
     assert await catalog.etcd.get(catalog.keys.endpoint("w-2")) is None
-    await catalog.stub.Register(registration("w", make_model(fingerprint, max_context=8_192, weights_hash="cd" * 32)))
+    changed = make_model(fingerprint, max_context=8_192, weights_hash="cd" * 32)
+    restarted = await catalog.stub.Register(registration("w", changed))
+    await catalog.wait_for_workers("w", epoch=restarted.epoch)
     (model,) = await resolve(catalog)
     assert (model.max_context, model.weights_hash) == (8_192, "cd" * 32)
 

@@ -261,13 +261,15 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         self, request: registration_pb2.ListModelsRequest, context: object
     ) -> registration_pb2.ListModelsResponse:
         self.call_count += 1
-        model = registration_pb2.Model(fingerprint="ab" * 32, max_context=self.max_context, vocab_size=600)
+        # A variant can have a longer context than its name, which the ingress must ignore.
+        model = registration_pb2.Model(fingerprint="ab" * 32, max_context=2 * self.max_context, vocab_size=600)
         response = registration_pb2.ListModelsResponse(models=[model])
         for name, bundles in self.bundles.items():
             references = [
                 registration_pb2.BundleRef(digest=b.digest, tokenizer=b.tokenizer, aliases=b.aliases) for b in bundles
             ]
             served = response.names.add(name=name, fingerprints=[model.fingerprint], bundles=references)
+            served.max_context = self.max_context
             served.has_workers = name not in self.without_workers
             served.non_preemptible_features.extend(self.non_preemptible_features)
         return response
