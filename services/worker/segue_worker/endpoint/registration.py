@@ -176,10 +176,7 @@ class Registration:
             assert lease is not None, "call register() first"
             started = time.monotonic()
             try:
-                if lease.expired:
-                    await self._reregister(lease.epoch)
-                else:
-                    await self._renew(lease)
+                await self._renew(lease)
                 failures = 0
                 # Three renewals per lifetime let the lease survive a failed renewal.
                 interval_s = lease.ttl_s / 3 * random.uniform(0.8, 1.0)  # noqa: S311 - jitter
@@ -264,6 +261,11 @@ class Registration:
             log.info("published the model's bundle", bundle=self.bundle.digest[:16], bytes=len(self.bundle.data))
 
     async def _renew(self, lease: _Lease) -> None:
+        """Renew the lease, and register again only if the catalog reports that it is gone.
+
+        A lease that has expired by the local clock may still exist, because etcd extends all leases when it restarts
+        or elects a leader. A full etcd renews such a lease, but grants no new one.
+        """
         request = registration_pb2.KeepAliveRequest(worker=self.worker_id, epoch=lease.epoch, lease_id=lease.lease_id)
         requested_at = time.monotonic()
         try:
@@ -271,7 +273,7 @@ class Registration:
         except grpc.aio.AioRpcError as error:
             if error.code() is not grpc.StatusCode.NOT_FOUND:
                 raise
-            await self._reregister(lease.epoch)  # The catalog no longer has the lease.
+            await self._reregister(lease.epoch)
             return
 
         if response.latest_epoch > lease.epoch:

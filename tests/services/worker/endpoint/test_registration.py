@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from dataclasses import replace
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
@@ -14,6 +16,9 @@ from segue.protocol.catalog_facts import Endpoint
 from segue.s3.async_client import AsyncS3Client
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
+from segue_catalog.etcd.errors import EtcdFullError
+from segue_catalog.etcd.transaction import Put
+from segue_catalog.facts.schema import Keys
 from segue_cli.embedded.polling import poll
 from segue_worker.endpoint.registration import (
     CatalogUnreachableError,
@@ -23,6 +28,8 @@ from segue_worker.endpoint.registration import (
 )
 from segue_worker.engines.echo.model import echo_model
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError
+from tests.services.catalog.support.etcd_servers import disposable_etcd, etcd_client
+from tests.services.catalog.support.server import catalog_settings, running_catalog
 from tests.services.worker.harness import TIMEOUT_S
 from tests.services.worker.processes import Process, catalog_process, wait_for_endpoint
 from tests.support.polling import until
@@ -46,6 +53,10 @@ async def test_the_epoch_survives_a_catalog_outage(etcd_server, s3_server, launc
         renewing = tasks.create_task(registration.run())
         await catalog.exit_code(signal.SIGKILL)
         await until(lambda: not registration.registered)
+        async with etcd_client(etcd_server.endpoint) as etcd:
+            async for _ in poll("the lease has expired in etcd too"):
+                if await etcd.get(Keys(catalog.settings["etcd_prefix"]).endpoint("survivor")) is None:
+                    break
         assert not renewing.done()
         await launch(catalog)
         await until(lambda: registration.registered)
@@ -53,6 +64,35 @@ async def test_the_epoch_survives_a_catalog_outage(etcd_server, s3_server, launc
         assert (await wait_for_endpoint(catalog, "survivor")).epoch == epoch
         await registration.deregister()
         assert not registration.registered
+
+
+@pytest.mark.slow
+async def test_a_lease_that_seems_expired_is_renewed_after_a_full_etcd_restarts(s3_server, tmp_path: Path) -> None:
+    async with (
+        disposable_etcd(tmp_path, f"--quota-backend-bytes={1 << 20}") as etcd,
+        running_catalog(catalog_settings(etcd.endpoint, s3_server, "segue/", lease_ttl_s=300)) as catalog,
+        open_channel(catalog.target, Transport()) as channel,
+        asyncio.TaskGroup() as tasks,
+    ):
+        registration = Registration(channel, catalog.target, "survivor")
+        await register(registration)
+        with pytest.raises(EtcdFullError):
+            async for _ in poll("etcd is full", interval_s=0.01):
+                await catalog.etcd.transact(success=[Put(b"other", bytes(256 << 10))])
+        await etcd.kill()
+        # By the worker's clock, the restart has taken the lease's whole lifetime.
+        lease = registration._lease
+        registration._lease = replace(lease, requested_at=lease.requested_at - lease.ttl_s)
+        assert not registration.registered
+
+        renewing = tasks.create_task(registration.run())
+        await until(lambda: registration.registered)
+        renewing.cancel()
+        assert (await catalog.etcd.get(catalog.keys.endpoint("survivor"))).lease == lease.lease_id
+        with pytest.raises(EtcdFullError):
+            await catalog.etcd.grant_lease(10)
+        resolved = await catalog.stub.ResolveName(registration_pb2.ResolveNameRequest(name="echo"))
+        assert [model.max_context for model in resolved.models] == [MODEL.max_context]
 
 
 async def test_a_renewal_keeps_its_place_at_a_slow_catalog(catalog: Process, monkeypatch: pytest.MonkeyPatch) -> None:
