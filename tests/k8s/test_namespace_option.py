@@ -37,14 +37,14 @@ from segue_cli.kubernetes.kubectl import Kubectl
 from tests.k8s.control_plane import ControlPlane
 from tests.support.processes import start_process
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 TIMEOUT_S = 120
 # It logs its arguments, and refuses those that match $FORBIDDEN as Kubernetes would.
 WRAPPER = """#!/bin/sh
 echo "$@" >> {log}
 case "$*" in
-  ${{FORBIDDEN:-nothing}}) echo "Error from server (Forbidden): $3 is forbidden: User cannot $2 it" >&2; exit 1 ;;
+  ${{FORBIDDEN:-nothing}}) echo "Error from server (Forbidden): $4 is forbidden: User cannot $3 it" >&2; exit 1 ;;
   *port-forward*) {python} -S {stand_in} "$@" ;;
   *) exec {kubectl} "$@" ;;
 esac
@@ -138,6 +138,7 @@ async def wait_for_pod(url: str, pod: str) -> None:
                 break
 
 
+@pytest.mark.long
 def test_keys_are_edited_in_their_secret_and_no_concurrent_edit_is_lost(namespace: Namespace, tmp_path: Path) -> None:
     folder = tmp_path / "secrets"
     namespace.segue(f"secrets --production --dir {folder}")
@@ -169,6 +170,7 @@ def test_keys_are_edited_in_their_secret_and_no_concurrent_edit_is_lost(namespac
     assert "replace" in arguments and not any(text in arguments for text in (key, key_digest(key), tenant_secret))
 
 
+@pytest.mark.long
 def test_errors_name_their_cause(namespace: Namespace, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, cause in (("missing", "there is no namespace missing"), ("default", "Segue is not installed")):
         for command in ("top", "keys list"):
@@ -186,6 +188,7 @@ def test_errors_name_their_cause(namespace: Namespace, monkeypatch: pytest.Monke
     assert not namespace.processes()
 
 
+@pytest.mark.long
 async def test_an_optional_service_may_get_its_first_pod_later(
     namespace: Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -199,6 +202,7 @@ async def test_an_optional_service_may_get_its_first_pod_later(
         await wait_for_pod(url, "late")
 
 
+@pytest.mark.long
 async def test_a_forward_follows_a_rollout_and_lets_streams_finish(
     namespace: Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,7 +46,11 @@ class ConflictError(KubernetesError):
 
 
 class Kubectl:
-    """Runs kubectl in `namespace`, and in `context` unless that is None. Every method may raise `KubernetesError`."""
+    """Runs kubectl in `namespace` and `context`. Every method may raise `KubernetesError`.
+
+    If `context` is None, all calls use the context that is current at the first one. A later
+    `kubectl config use-context` thus cannot move a running command to another cluster.
+    """
 
     def __init__(self, namespace: str, context: str | None) -> None:
         self.namespace = namespace
@@ -54,23 +58,7 @@ class Kubectl:
 
     def run(self, *arguments: str, document: Manifest | None = None) -> str:
         """Run kubectl to its end with `document` as its input, and return its output. It may ask the user to log in."""
-        try:
-            result = subprocess.run(
-                [*self._command, *arguments],
-                input=json.dumps(document) if document else None,
-                capture_output=True,
-                text=True,
-                timeout=TIMEOUT_S,
-                check=False,
-                preexec_fn=partial(portability.die_with_parent, os.getpid()),
-            )
-        except subprocess.TimeoutExpired:
-            raise timed_out() from None
-        except OSError as error:
-            raise _cannot_start(error) from None
-        if result.returncode:
-            raise failure(result.stderr)
-        return result.stdout
+        return _run([*self._command, *arguments], document)
 
     def get(self, kind: str, name: str) -> Manifest | None:
         """Return an object, or None if it does not exist."""
@@ -148,7 +136,29 @@ class Kubectl:
             command = [str(find(KUBECTL)), f"--namespace={self.namespace}"]
         except BinaryNotFoundError as error:
             raise KubernetesError(str(error)) from None
-        return [*command, f"--context={self._context}"] if self._context else command
+        # Unlike `config current-context`, this also succeeds without a kubeconfig, as in a pod.
+        context = self._context or _run([*command, "config", "view", "--output=jsonpath={.current-context}"]).strip()
+        return [*command, f"--context={context}"] if context else command
+
+
+def _run(command: list[str], document: Manifest | None = None) -> str:
+    try:
+        result = subprocess.run(
+            command,
+            input=json.dumps(document) if document else None,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+            check=False,
+            preexec_fn=partial(portability.die_with_parent, os.getpid()),
+        )
+    except subprocess.TimeoutExpired:
+        raise timed_out() from None
+    except OSError as error:
+        raise _cannot_start(error) from None
+    if result.returncode:
+        raise failure(result.stderr)
+    return result.stdout
 
 
 def secret_data(manifest: Manifest) -> Secret:
