@@ -16,6 +16,7 @@ import time
 import weakref
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import urllib3
@@ -28,7 +29,8 @@ class DeadlineConnections(urllib3.PoolManager):
     """A connection pool that derives timeouts from the calling thread's deadline."""
 
     def __init__(self, connections: int, timeout_s: float, ca_file: str | None) -> None:
-        super().__init__(maxsize=connections, retries=False, cert_reqs="CERT_REQUIRED", ca_certs=ca_file)
+        super().__init__(maxsize=connections, retries=False, cert_reqs="CERT_REQUIRED")
+        self.tls = _SharedTlsContext(ca_file)
         self.thread_state = threading.local()  # `S3Client` sets `deadline` or `timeout_s` here around a request.
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
@@ -116,4 +118,47 @@ class _Connection(HTTPConnection):
 
 
 class _SecureConnection(_Connection, HTTPSConnection):
-    pass
+    def connect(self) -> None:
+        self.ssl_context = self._owner.tls.current()
+        super().connect()
+
+
+class _SharedTlsContext:
+    """One TLS context for all connections of a pool, which is replaced when the CA file changes.
+
+    urllib3 would build a context for each connection, and parsing the system's CAs takes tens of milliseconds.
+
+    Args:
+        ca_file: The trusted CAs, or None for the system's.
+    """
+
+    def __init__(self, ca_file: str | None) -> None:
+        self._ca_file = ca_file
+        self._lock = threading.Lock()
+        self._context: ssl.SSLContext | None = None
+        self._loaded_pem = b""  # The contents of the CA file when `_context` was built.
+
+    def current(self) -> ssl.SSLContext:
+        """Return the context for a new connection, or raise urllib3's `SSLError` if the CA file is unusable."""
+        path = self._ca_file or ssl.get_default_verify_paths().cafile
+        try:
+            with self._lock:
+                pem = Path(path).read_bytes() if path else b""
+                if self._context is None or pem != self._loaded_pem:
+                    self._context = self._build()
+                    self._loaded_pem = pem
+                return self._context
+        except OSError as error:
+            raise urllib3.exceptions.SSLError(error) from error
+
+    def _build(self) -> ssl.SSLContext:
+        context = urllib3.util.create_urllib3_context()
+        if self._ca_file:
+            context.load_verify_locations(self._ca_file)
+        else:
+            context.load_default_certs()
+        # urllib3 sets the protocols before every handshake, and OpenSSL then frees the list that another thread may be
+        # copying. So set them once, and ignore the later calls.
+        context.set_alpn_protocols(["http/1.1"])
+        context.set_alpn_protocols = lambda alpn_protocols: None  # type: ignore[method-assign]
+        return context

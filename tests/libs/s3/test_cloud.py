@@ -6,11 +6,12 @@ import base64
 import hashlib
 import json
 import os
+import ssl
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -177,6 +178,52 @@ def test_unknown_kms_key_fails_the_write(store: S3Config) -> None:
 @pytest.mark.parametrize("ca_file", [None, "missing.crt", __file__], ids=["system", "missing", "malformed"])
 def test_wrong_ca_names_the_setting(store: S3Config, ca_file: str | None) -> None:
     with connect(store, ca_file=ca_file) as client, pytest.raises(StoreError, match="s3_ca_file"):
+        client.stat("key")
+
+
+@pytest.fixture(params=["s3_ca_file", "system"])
+def trusting(
+    request: pytest.FixtureRequest, store: S3Config, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> Iterator[S3Client]:
+    """A client without connections that trusts `tmp_path / "ca.crt"`. The object "tls" exists."""
+    with connect(store) as writer:
+        writer.put("tls", b"data", overwrite=True)
+    ca_file = tmp_path / "ca.crt"
+    ca_file.write_bytes(Path(store.ca_file).read_bytes())
+    if request.param == "system":
+        monkeypatch.setenv("SSL_CERT_FILE", str(ca_file))
+    with connect(store, ca_file=None if request.param == "system" else str(ca_file)) as client:
+        yield client
+
+
+def test_connections_share_one_tls_context(trusting: S3Client) -> None:
+    with (
+        patch.object(ssl.SSLContext, "wrap_socket", autospec=True, side_effect=ssl.SSLContext.wrap_socket) as handshake,
+        ThreadPoolExecutor(8) as threads,
+        ExitStack() as unread,  # An unread download keeps its connection busy.
+    ):
+        for download in threads.map(trusting.download, ["tls"] * 8):
+            unread.callback(download.close)
+    contexts = [call.args[0] for call in handshake.call_args_list]
+    assert len(contexts) == 8
+    assert len(set(contexts)) == 1
+
+
+def test_new_connections_follow_a_changed_ca_file(trusting: S3Client, tmp_path: Path) -> None:
+    ca_file = tmp_path / "ca.crt"
+    right_ca = ca_file.read_bytes()
+    with closing(trusting.download("tls")):  # This keeps the first connection busy.
+        for wrong_ca in (Authority.create().certificate, b""):
+            ca_file.write_bytes(wrong_ca)
+            with pytest.raises(StoreError, match="s3_ca_file"):
+                trusting.stat("tls")
+        ca_file.write_bytes(right_ca)
+        assert trusting.stat("tls").size == 4
+
+
+def test_a_certificate_for_another_host_is_refused(store: S3Config) -> None:
+    endpoint = store.endpoint.replace("127.0.0.1", "localhost")
+    with connect(store, endpoint=endpoint) as client, pytest.raises(StoreError, match="Hostname mismatch"):
         client.stat("key")
 
 
