@@ -114,7 +114,7 @@ class ResultStatus(IntEnum):
     COMPLETED = 1
     CANCELLED = 2
     FAILED = 3  # The router may retry on another worker.
-    INVALID = 4  # The request itself is at fault, so it is not retried.
+    INVALID = 4  # The worker refuses the request. Only an attempt that continued an answer is retried elsewhere.
     PREEMPTED = 5
 
 
@@ -192,6 +192,7 @@ class GenerationRequest:
             request is from before a purge.
         prefetch: The request only brings a stream's KV cache onto the worker that will take the stream over.
         weights_hash: In a resubmitted stream, the weights hash of the variant that generated its tokens.
+        refused_by: The workers that have refused to continue this stream. Only routers set this.
     """
 
     request_id: str
@@ -214,6 +215,7 @@ class GenerationRequest:
     age_ms: int = 0
     prefetch: bool = False
     weights_hash: str = ""
+    refused_by: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if type(self.tokens) is not TokenIds:
@@ -650,6 +652,7 @@ class Heartbeat:
         routers: The number of routers that get this worker's heartbeats, or 0 if it is not reported. Each router
             expects at least an equal share of the capacity that comes free.
         engine_timeout_ms: The time after which the worker fails a stalled attempt, or 0 if it is not reported.
+        engine_silence_ms: How long the remote engine's server has failed to respond, or 0.
     """
 
     worker: str
@@ -675,6 +678,7 @@ class Heartbeat:
     repeats: int = 0
     routers: int = 0
     engine_timeout_ms: int = 0
+    engine_silence_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

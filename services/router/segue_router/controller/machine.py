@@ -463,8 +463,9 @@ class RouterMachine:
     #     REFUSED        This router cannot plan the request, but another router may.
     #     UNKNOWN_MODEL  The catalog does not know the model name.
     #     TOO_LONG       The input is too long for every worker.
+    #     INVALID        Every worker has refused to continue the stream.
     #
-    # For the last three, `kind.code` is the status of the client's error. For the others it is None.
+    # For the last four, `kind.code` is the status of the client's error. For the others it is None.
     #
     # The planner may save time with a fast path, which ranks only the workers that have the prompt on their device.
     # Such a plan has not looked up the whole prompt in the catalog, and says nothing about the other workers.
@@ -590,6 +591,10 @@ class RouterMachine:
         # A prefetch waits only for capacity.
         if state.request.prefetch and kind is not ObstacleKind.NO_CAPACITY:
             return self._error(state, StatusCode.UNAVAILABLE, obstacle.detail)
+
+        if kind is ObstacleKind.INVALID:
+            *_, last_refusal = state.failures.refusals.values()
+            return self._error(state, StatusCode.INVALID_ARGUMENT, f"{obstacle.detail}: {last_refusal}")
 
         # Another router may be able to serve the request.
         has_no_worker = kind in (ObstacleKind.NO_WORKER, ObstacleKind.REPLACED)
@@ -865,6 +870,7 @@ class RouterMachine:
         state, attempt = self._request_of_attempt(result.assignment, sender=(event.worker, result.epoch))
         delivered_by_attempt = state.delivered - attempt.resumed_at
         missing_tokens = result.usage.generated_tokens - delivered_by_attempt
+        has_run_before = attempt.resumed_at > 0 or state.request.prefetch
 
         match result.status:
             case ResultStatus.COMPLETED if missing_tokens > 0:
@@ -877,7 +883,13 @@ class RouterMachine:
                     self.fence.count(RouterFence.USAGE_MISMATCH, event)
                 self._on_completed(state, attempt, result)
 
-            case ResultStatus.INVALID:  # No other worker would run the request either.
+            case ResultStatus.INVALID if has_run_before and not result.lost_images:
+                # The cause may be this worker's own, such as a flag of its engine.
+                self._begin_transition(state, Trigger.RESULT_FAILED)
+                state.failures.refusals[event.worker] = result.error
+                self._retry(state, retries.SUCCESSOR_REFUSED, Outcome.FAILED, result.error)
+
+            case ResultStatus.INVALID:
                 self._begin_transition(state, Trigger.RESULT_FAILED)
                 self._end_attempt(state, Outcome.FAILED, result.error)
                 error = self._error(state, StatusCode.INVALID_ARGUMENT, result.error)
@@ -1223,7 +1235,7 @@ class RouterMachine:
             deadline=self._first_deadline(request, token_index=0),
             attempts=Attempts(fingerprint=stream.attempts.fingerprint),
             wait=QueueWait(arrival=stream.wait.arrival, admitted=True),
-            failures=Failures(avoid=(handover.source.candidate.worker,)),
+            failures=Failures(avoid=(handover.source.candidate.worker,), refusals=stream.failures.refusals),
             prefetch_for=handover,
         )
         # A later prefetch adds only tokens that are too new to be in the object store.

@@ -7,7 +7,7 @@ request should then wait rather than fail.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from segue.protocol.messages import DeclineReason
@@ -48,6 +48,8 @@ WORKER_FAILED = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=T
 """The worker has failed the attempt, has been lost, or cannot run the request."""
 WORKER_FULL = replace(WORKER_FAILED, counts_as_failure=False, out_of_capacity=True)
 """The worker has no capacity, or did not answer the offer in time."""
+SUCCESSOR_REFUSED = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=False)
+"""The worker refuses a stream that has run before. `Failures.refusals` limits these attempts to one for each worker."""
 PROMPT_MAY_CRASH = replace(WORKER_FAILED, next_offer=NextOffer.NEW_PLAN)
 """The worker is lost, and the prompt may be the cause. A new plan applies the rules of `quarantine`."""
 ROUTE_BROKE = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=True)
@@ -106,6 +108,8 @@ class Failures:
     last_detail: str = ""  # Describes the latest of them, for the client's error message.
     avoid: tuple[str, ...] = ()  # The workers that plans rank last, until the next token.
     offer_timeout_factor: int = 1  # Multiplies `RouterConfig.offer_timeout_ms`.
+    # The error of each worker that has refused the stream. Tokens do not clear it, and its prefetches share it.
+    refusals: dict[str, str] = field(default_factory=dict)
 
     def record(self, rule: RetryRule, worker: str, detail: str) -> None:
         """Record an attempt on `worker` that has ended under `rule`."""

@@ -440,6 +440,7 @@ class RequestState:
             age_ms=self.request.age_ms + math.ceil(now_ms - self.submitted_ms),
             interrupted=self.interrupted,
             preferred_worker=self.moves.prepared_worker or self.request.preferred_worker,
+            refused_by=tuple(self.failures.refusals),
         )
 
     def queue_entry(self, reason: WaitReason, process: Process | None) -> Waiter:

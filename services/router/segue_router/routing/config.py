@@ -55,6 +55,11 @@ class DiscoveryConfig:
     workers_remembered: int = 65_536
     unresponsive_ms: float = 1_250.0
 
+    @property
+    def engine_expiry_ms(self) -> float:
+        """Like `expiry_ms`, for the silence of a remote server. It is shorter, because the worker notices that late."""
+        return 0.75 * self.expiry_ms
+
 
 ROUTING_CONFIG = RoutingConfig()
 FACT_CONFIG = FactConfig()

@@ -97,6 +97,7 @@ class Coverage:
             _ListedVariant(endpoint, fingerprint)
             for fingerprint, endpoint in product(acceptable, staying)
             if fingerprint in endpoint.models and request.suits_tokenizer(endpoint.tokenizer)
+            if endpoint.worker not in request.refused_by
         ]
 
         if policy.no_coverage is NoCoverage.DIRECT:

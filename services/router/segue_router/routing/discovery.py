@@ -17,6 +17,7 @@ heartbeat has named the process at its other end. `WorkerRegistry` does no I/O. 
   responsive again.
 - A process is lost when it sends nothing for `expiry_ms` (it expires), reports a crash, or loses its last tunnel, or
   when a newer epoch appears. That yields `WorkerRemoved` for routing, and `WorkerUnavailable` for its requests.
+- A process whose heartbeats report a silent engine becomes unresponsive and expires in the same way.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Loss(Enum):
 
     ENGINE = "engine"  # It reported that its engine had died or hung.
     PROCESS = "process"  # Its last tunnel broke, or a newer epoch replaced it.
-    SILENCE = "silence"  # Neither a heartbeat nor any other frame arrived in time.
+    SILENCE = "silence"  # Neither a heartbeat nor any other frame arrived in time, or its engine was silent.
     RETIRED = "retired"  # Its last tunnel was closed gracefully, for example after a drain.
 
 
@@ -78,11 +79,13 @@ class HeartbeatAccepted:
     Attributes:
         reset: Discard the worker's known device prefixes first.
         apply_resident: Apply the heartbeat's changes to the device's prefixes. False while a snapshot is outstanding.
+        unresponsive: The worker's engine has been silent for `unresponsive_ms`.
     """
 
     heartbeat: Heartbeat
     reset: bool
     apply_resident: bool
+    unresponsive: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +148,16 @@ class WorkerRecord:
         self.is_lost = False
         self.heartbeat = heartbeat
 
+    def expire(self) -> list[DiscoveryEffect]:
+        """Report this process as lost to silence, once. Its tunnels stay, so that a later heartbeat can revive it."""
+        if self.is_lost:
+            return []
+        effects: list[DiscoveryEffect] = [WorkerRemoved(self.worker, self.epoch), self.loss_effect(Loss.SILENCE)]
+        self.is_lost = True
+        self.awaiting_snapshot = True
+        self.heartbeat = None
+        return effects
+
     def loss_effect(self, loss: Loss) -> WorkerUnavailable:
         """Return the effect that reports this process as lost."""
         was_draining = self.heartbeat is not None and self.heartbeat.draining
@@ -187,13 +200,8 @@ class WorkerRegistry:
         return tuple(self._workers[name] for name in sorted(self._workers))
 
     def unresponsive(self, now_ms: float) -> set[str]:
-        """Return the workers that have sent nothing for `unresponsive_ms`, but have not expired yet."""
-        limit_ms = self.config.unresponsive_ms
-        return {
-            name
-            for name, record in self._workers.items()
-            if not record.is_lost and record.silence_ms(now_ms) >= limit_ms
-        }
+        """Return the workers that have been silent for `unresponsive_ms`, but have not expired yet."""
+        return {name for name, record in self._workers.items() if self._is_unresponsive(record, now_ms)}
 
     # --- Events ---
 
@@ -272,6 +280,8 @@ class WorkerRegistry:
         if record.elected is None:
             # The record is new. The worker sends here because the tunnel was elected under an older epoch.
             record.elected = tunnel
+        if heartbeat.engine_silence_ms >= self.config.engine_expiry_ms:
+            return effects + record.expire()
 
         # A heartbeat also has the changes of the `repeats` heartbeats before it, which were lost with a tunnel. For
         # example, heartbeat 12 with 2 repeats covers 10 to 12, so it leaves no gap after heartbeat 9.
@@ -288,7 +298,14 @@ class WorkerRegistry:
 
         record.accept(heartbeat, now_ms)
         reset = heartbeat.snapshot or has_gap
-        effects.append(HeartbeatAccepted(heartbeat, reset, apply_resident=not record.awaiting_snapshot))
+        effects.append(
+            HeartbeatAccepted(
+                heartbeat,
+                reset,
+                apply_resident=not record.awaiting_snapshot,
+                unresponsive=self._is_unresponsive(record, now_ms),
+            )
+        )
         return effects
 
     def crash_reported(self, tunnel: int, report: CrashReport) -> list[DiscoveryEffect]:
@@ -316,15 +333,15 @@ class WorkerRegistry:
         effects: list[DiscoveryEffect] = []
         for name in sorted(self._workers):
             record = self._workers[name]
-            if not record.is_lost and record.silence_ms(now_ms) >= self.config.expiry_ms:
-                # Keep the tunnels, so that the worker can recover by sending heartbeats again.
-                effects += [WorkerRemoved(name, record.epoch), record.loss_effect(Loss.SILENCE)]
-                record.is_lost = True
-                record.awaiting_snapshot = True
-                record.heartbeat = None
+            if record.silence_ms(now_ms) >= self.config.expiry_ms:
+                effects += record.expire()
         return effects
 
     # --- Helpers ---
+
+    def _is_unresponsive(self, record: WorkerRecord, now_ms: float) -> bool:
+        engine_silence_ms = record.heartbeat.engine_silence_ms if record.heartbeat else 0
+        return not record.is_lost and max(record.silence_ms(now_ms), engine_silence_ms) >= self.config.unresponsive_ms
 
     def _rejection(self, tunnel: int, heartbeat: Heartbeat) -> Rejection | None:
         """Return the reason to ignore a heartbeat, or None if it is valid."""

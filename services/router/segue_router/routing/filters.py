@@ -79,6 +79,11 @@ class Filter:
 # --- The filters ---
 
 
+def has_not_refused(view: WorkerView, context: FilterContext) -> bool:
+    """Accept a worker unless it has refused to continue this stream."""
+    return view.worker not in context.request.refused_by
+
+
 def is_not_draining(view: WorkerView, context: FilterContext) -> bool:
     """Accept a worker that takes new requests, or a draining worker that still holds this conversation."""
     return not view.draining or view.worker in context.draining_holders
@@ -97,7 +102,7 @@ def fits_kv_cache(view: WorkerView, context: FilterContext) -> bool:
 
 
 def is_responsive(view: WorkerView, _context: FilterContext) -> bool:
-    """Accept a worker that has not missed a heartbeat."""
+    """Accept a worker that has not missed a heartbeat, and whose engine responds."""
     return not view.unresponsive
 
 
@@ -141,6 +146,7 @@ def has_kv_capacity(view: WorkerView, context: FilterContext) -> bool:
 # Filters run in this order, and a rejected worker is counted under the first filter that rejects it. Constraints that
 # waiting cannot change come first, so that a soft filter is never left with only workers that cannot run the request.
 FILTERS = (
+    Filter("refused", has_not_refused),
     Filter("draining", is_not_draining),
     Filter("context", fits_context, is_length_limit=True),
     Filter("too-large", fits_kv_cache, is_length_limit=True),

@@ -105,7 +105,7 @@ class WorkerView:
         load_received_ms: When `load` arrived.
         withheld: This router's tunnels to it take no new requests, for example because an operator has drained it.
         unlisted: It has been missing from the endpoint map for longer than the tunnel pool's grace period.
-        unresponsive: It has missed a heartbeat, and may be lost.
+        unresponsive: It has missed a heartbeat or its engine is silent, and it may be lost.
         assumed_loads: This router's recent assignments, in the order of their offers.
         assignments: All of this router's running assignments. Each maps to the worker's `first_step_ms` at the time of
             its offer, with which calibration later compares the measured time.
@@ -292,7 +292,7 @@ class Fleet:
         }
 
         view.heartbeat = heartbeat
-        view.unresponsive = False
+        view.unresponsive = accepted.unresponsive
         view.costs.update(heartbeat)
         view.set_load(heartbeat.load, now_ms)
         if readiness_changed:  # The number of ready workers limits how many may be suspended.

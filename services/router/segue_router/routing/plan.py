@@ -15,6 +15,7 @@ class ObstacleKind(Enum):
 
     UNKNOWN_MODEL = "unknown-model"
     TOO_LONG = "too-long"
+    INVALID = "invalid"  # Every worker that is large enough has refused to continue the stream.
     NO_WORKER = "no-worker"  # No worker of the model is reachable, or all of them are draining.
     REPLACED = "replaced"  # Like NO_WORKER, but the weights or tokenizer that the request needs seem to be replaced.
     NO_CAPACITY = "no-capacity"
@@ -30,6 +31,7 @@ class ObstacleKind(Enum):
 _FATAL_STATUS = {
     ObstacleKind.UNKNOWN_MODEL: StatusCode.NOT_FOUND,
     ObstacleKind.TOO_LONG: StatusCode.OUT_OF_RANGE,
+    ObstacleKind.INVALID: StatusCode.INVALID_ARGUMENT,
     ObstacleKind.REFUSED: StatusCode.UNAVAILABLE,
 }
 

@@ -334,10 +334,12 @@ def _obstacle(request: GenerationRequest, prompts: Sequence[HashedPrompt], rejec
         return Obstacle(ObstacleKind.TOO_LONG, detail)
 
     workers = rejected.total()
-    if workers == rejected["draining"]:  # This is also true if the model has no worker at all.
-        return no_worker(request)
-
+    refused = rejected["refused"]
     too_small = sum(rejected[constraint.name] for constraint in FILTERS if constraint.is_length_limit)
+    if refused and workers == refused + too_small:
+        return Obstacle(ObstacleKind.INVALID, "no worker can continue the answer")
+    if workers == refused + rejected["draining"]:  # This is also true if the model has no worker at all.
+        return no_worker(request)
     if workers == too_small:
         detail = f"{tokens} tokens allow no output on any of {workers} workers: shorten the prompt"
         return Obstacle(ObstacleKind.TOO_LONG, detail)

@@ -22,6 +22,8 @@ WAIT_AFTER_CRASH_MS = 5_000.0
 """The crashed worker's streams resume first. A second crash during their prefill would make them suspects too."""
 WAIT_AFTER_START_MS = 1_000.0
 """A new worker gets no suspect for this long. A router that has yet to connect to it would miss its crash report."""
+MAX_REMOTE_WAIT_MS = 30_000.0
+"""The longest wait on the remote engine. Segue cannot restart its servers, so no other worker may ever come."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,9 @@ def place_suspect(
 
     # An epoch is the Unix time at which a worker registered.
     newest = max(suitable.values(), key=lambda view: (view.heartbeat.epoch, view.worker), default=None)
-    if not suspect.may_wait:
+    is_remote = any(prompt.model.is_remote for prompt in prompts)
+    is_restart_overdue = is_remote and now_ms >= suspect.crashed_at_ms + MAX_REMOTE_WAIT_MS
+    if not suspect.may_wait or is_restart_overdue:
         return Placement(only_worker=newest)
     if newest is None or now_ms < suspect.crashed_at_ms + WAIT_AFTER_CRASH_MS:
         return _WAIT

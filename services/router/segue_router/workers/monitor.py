@@ -19,7 +19,7 @@ The monitor also sets three flags on the fleet's view of a worker:
     withheld       No tunnel to the worker accepts new requests. `view.draining` is then true as well.
     expired        The worker has left the endpoint map, and the pool's grace period for it is over. Its streams are
                    handed over as if it were draining.
-    unresponsive   The worker has missed a heartbeat, but does not count as lost yet.
+    unresponsive   The worker has missed a heartbeat or its engine is silent, but it does not count as lost yet.
 """
 
 from __future__ import annotations

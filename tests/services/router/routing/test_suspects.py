@@ -86,3 +86,16 @@ def test_with_one_worker_a_suspect_runs_as_soon_as_the_worker_is_back() -> None:
     assert outcome(plan_suspect(fleet, may_wait=False)) is ObstacleKind.NO_WORKER
     observe(fleet, heartbeat("restarted", epoch=2), now_ms=RESTARTED_AT_MS)
     assert outcome(plan_suspect(fleet)) == {"restarted"}
+
+
+@pytest.mark.parametrize(
+    ("device", "waited_ms", "expected"),
+    [("remote", 29_000, ObstacleKind.SUSPECT), ("remote", 30_000, {"old"}), ("cuda", 200_000, ObstacleKind.SUSPECT)],
+)
+def test_a_suspect_waits_only_briefly_for_a_remote_server(device: str, waited_ms: int, expected: object) -> None:
+    prompts = [hash_prompt(replace(MODEL, variant=f"{device}.bfloat16"), REQUEST)]
+    suspect = Suspect(CRASHED_AT_MS, may_wait=True)
+    *_, plan = plan_steps(
+        REQUEST, prompts, fleet_of(heartbeat("old")), lambda: CRASHED_AT_MS + waited_ms, suspect=suspect
+    )
+    assert outcome(plan) == expected
