@@ -161,7 +161,7 @@ class RunFailed:
 
     assignment: AssignmentId
     error: str
-    invalid: bool = False  # The request itself is at fault, so no other worker should try it.
+    invalid: bool = False  # The engine has refused the request.
     lost_images: tuple[str, ...] = ()  # Digests of the prompt's images that are missing or corrupt in the bucket.
 
 

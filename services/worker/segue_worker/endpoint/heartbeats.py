@@ -39,6 +39,8 @@ log = get_logger(__name__)
 
 _INTERVAL_S = 1.0
 """A router's `heartbeat_expiry_s` must be several times this long."""
+_SILENT_ENGINE_INTERVAL_S = 0.25
+"""The interval while the engine is silent, so that routers learn in time how long that has lasted."""
 _DEBOUNCE_S = 0.03
 """The delay of an early heartbeat, within which further changes share it."""
 _PAGE_INTERVALS = 0.85
@@ -206,6 +208,9 @@ class HeartbeatSender:
             repeats=repeats,
             routers=self.routers,
         )
+        if heartbeat.engine_silence_ms:
+            stream.due_at = min(stream.due_at, now + _SILENT_ENGINE_INTERVAL_S)
+            self._rescheduled.set()
 
         try:
             stream.elected.try_control(self._codec.encode(heartbeat))

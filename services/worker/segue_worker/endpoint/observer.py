@@ -145,6 +145,7 @@ class Observer:
             held=tiers.held,
             held_reset=tiers.reset,
             engine_timeout_ms=self._engine_timeout_ms,
+            engine_silence_ms=self._engine.stats().silence_ms,
         )
         return heartbeat, ResidencyCursor(device.version, tiers.cursor, inflight_hashes)
 

@@ -176,7 +176,8 @@ class EngineWatchdog:
         awaited: list[AssignmentId | PendingCall] = [*jobs_awaiting_step, *self._engine.pending_calls()]
         # A wait that continues keeps its start time, a new one starts now, and a finished one is dropped.
         self._waiting_since_s = {item: self._waiting_since_s.get(item, now_s) for item in awaited}
-        if not awaited:
+        # A remote server that does not respond may merely be unreachable, which its engine handles without blame.
+        if not awaited or stats.silence_ms:
             return None
 
         oldest = min(awaited, key=lambda item: self._waiting_since_s[item])

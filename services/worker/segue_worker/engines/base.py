@@ -182,6 +182,7 @@ class EngineStats:
         fetched_images: Images read from the bucket since startup.
         delayed_jobs: Jobs that have a known reason to produce no tokens while other jobs do, such as waiting in a
             remote server's queue. The watchdog does not treat them as stalled.
+        silence_ms: How long a remote server has failed to respond. It is 0 for the other engines.
     """
 
     pages: Mapping[str, Pages]
@@ -195,6 +196,7 @@ class EngineStats:
     fetching_jobs: int = 0
     fetched_images: int = 0
     delayed_jobs: Container[AssignmentId] = ()
+    silence_ms: int = 0
 
     @property
     def largest_group(self) -> Pages:
@@ -241,7 +243,7 @@ class AdmissionError(Exception):
 
 
 class InvalidJobError(ValueError):
-    """No worker could run the request. Engines report `JobEnded.invalid`. The message must not quote tenant data."""
+    """The engine refuses the request, and reports `JobEnded.invalid`. The message must not quote tenant data."""
 
 
 # --- Events, in the order in which a job (a submitted assignment) produces them ---
@@ -318,7 +320,7 @@ class JobEnded:
     Exactly one of `finish_reason`, `error` and `cancelled` is set.
 
     Attributes:
-        invalid: Whether the error is the request's own fault. It then reaches the client as a 400 and is not retried.
+        invalid: Whether the engine has refused the request, which gives `ResultStatus.INVALID`.
         cached_tokens: The prefix cache hits, from an engine that learns them only at the end, as the remote engine
             does. Such an engine counts the whole prompt as computed in `PrefillFinished`. Set with `finish_reason`.
         lost_images: With `invalid`, the digests of the images that the ingress must store again.

@@ -1,4 +1,4 @@
-"""Convert a request's sampling parameters to vLLM's, for the vLLM engine's child process and for the remote engine.
+"""Check a request against vLLM's limits and convert its sampling parameters, for the vLLM and remote engines.
 
 In Segue's `Sampling`, 0 disables a parameter. vLLM uses 1 for some of them, and has narrower ranges.
 """
@@ -9,8 +9,38 @@ import hashlib
 import struct
 
 from segue.protocol.messages import GenerationRequest, Sampling
+from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
+
+# The sizes of the buffers in `vllm.v1.worker.gpu.sample.logit_bias`. A longer list raises an error in the middle of a
+# step, which ends the engine.
+MAX_ALLOWED_TOKENS = 1_024
+MAX_BIASED_TOKENS = 1_024
+MAX_STOP_TOKENS = 128  # Applies only with `min_tokens`.
 
 _MIN_TEMPERATURE = 0.01  # vLLM supports nothing between greedy decoding and this.
+
+
+def validate_for_vllm(request: GenerationRequest, vocab: int, added_stop_tokens: int = 0) -> None:
+    """Raise `InvalidJobError` if a request is invalid, or would end vLLM's engine.
+
+    Args:
+        request: The prompt and sampling parameters.
+        vocab: The size of the model's vocabulary.
+        added_stop_tokens: The most stop tokens that vLLM may add to those of the request.
+    """
+    sampling = request.sampling
+    validate_tokens(request.tokens, vocab)
+    validate_sampling(sampling, vocab)
+    validate_prompt_logprobs(request)
+
+    biases = len(sampling.logit_bias)
+    if biases > MAX_BIASED_TOKENS:
+        raise InvalidJobError(f"logit_bias has {biases} entries; use at most {MAX_BIASED_TOKENS}")
+    stops = len(request.stop_token_ids)
+    max_stops = MAX_STOP_TOKENS - added_stop_tokens
+    if sampling.min_tokens and stops > max_stops:
+        raise InvalidJobError(f"there are {stops} stop tokens, including EOS; with min_tokens, use at most {max_stops}")
 
 
 def distribution_parameters(sampling: Sampling, vocab: int) -> dict[str, float]:

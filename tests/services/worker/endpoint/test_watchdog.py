@@ -78,6 +78,19 @@ async def test_a_step_is_healthy_while_its_layers_advance() -> None:
         del worker.engine.stats
 
 
+async def test_a_silent_server_is_reported_to_the_routers_and_is_hung_only_once_it_responds() -> None:
+    async with running(paused=True) as worker, connect(worker) as router:
+        await router.offer(PROMPT[:10])
+        worker.engine.stats = Mock(return_value=replace(worker.engine.stats(), silence_ms=2_000))
+        assert is_healthy(worker.watchdog)
+        worker.heartbeats.interval_s = 3_600
+        router.elect()
+        await until(lambda: len(router.heartbeats) > 3, "heartbeats come early")
+        assert router.heartbeats[-1].engine_silence_ms == 2_000
+        del worker.engine.stats
+        assert worker.watchdog.check(4 * TIMEOUT_S)
+
+
 async def test_cancellations_and_rejected_jobs_neither_hide_nor_fake_a_hang() -> None:
     async with running(paused=True) as worker, connect(worker) as router:
         watchdog = worker.watchdog

@@ -6,7 +6,7 @@ The server owns the model, the scheduler and the KV cache, so this engine stores
 - `factory` finds the model on the server and builds the engine.
 - `probes` tests the server's capabilities at startup.
 - `engine` runs the jobs.
-- `health` stops the worker if the server is down.
+- `health` tells a crashed server from a lost or busy one, and stops the worker if the server is down.
 - `ranks` chooses the data-parallel rank for each job.
 - `answer` generates one job's tokens. Resuming a grammar or a penalty can take several HTTP requests.
 - `client` sends the HTTP requests.

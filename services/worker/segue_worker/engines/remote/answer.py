@@ -143,6 +143,7 @@ class Answer:
         self._rank = rank
         self._salt_suffix = salt_suffix
         self._stream_interval = stream_interval
+        self._on_started: Callable[[], None] = lambda: None
         self._on_tokens: Callable[[CompletionEvent], None] = lambda _: None
         self._grammar: Grammar | None = None
         # This starts as the probes' result, and turns False if the server ignores a grammar for this answer.
@@ -151,8 +152,10 @@ class Answer:
         self._is_at_forbidden_token = False
         self._finish_reason: FinishReason | None = None  # None until the answer ends, which `_emit` usually detects.
 
-    async def generate(self, on_tokens: Callable[[CompletionEvent], None]) -> FinishReason:
-        """Generate the answer. `on_tokens` is called with the tokens that have just been added to `output`.
+    async def generate(
+        self, on_started: Callable[[], None], on_tokens: Callable[[CompletionEvent], None]
+    ) -> FinishReason:
+        """Generate the answer.
 
         Each round of the loop takes the first of these cases that applies:
 
@@ -160,10 +163,15 @@ class Answer:
         2. A forbidden token must be replaced, and the server ignores grammars. A request for one token replaces it.
         3. The rest of the answer is requested. The request ends early if a token fails a check.
 
+        Args:
+            on_started: Called when the server has accepted the first request.
+            on_tokens: Called with the tokens that have just been added to `output`.
+
         Raises:
             InvalidJobError: If the job is invalid, or the server cannot be made to follow its grammar.
             ServerError: If the server fails a request.
         """
+        self._on_started = on_started
         self._on_tokens = on_tokens
         if self._job.sampling.grammar:
             self._start_grammar()
@@ -284,7 +292,7 @@ class Answer:
         received = 0
         final: CompletionEvent | None = None  # The event with the finish reason, once it has arrived.
 
-        async with aclosing(self._server.client.complete(completion.body, self._rank)) as stream:
+        async with aclosing(self._server.client.complete(completion.body, self._rank, self._on_accepted)) as stream:
             async for data in stream:
                 if self.cancelled:
                     raise asyncio.CancelledError
@@ -321,6 +329,10 @@ class Answer:
         answer_continues = is_partial_request and final.finish_reason is FinishReason.LENGTH
         if self._finish_reason is None and not answer_continues:
             self._finish_reason = final.finish_reason
+
+    def _on_accepted(self) -> None:
+        if self.requests_sent == 1:
+            self._on_started()
 
     # --- Checks ---
 

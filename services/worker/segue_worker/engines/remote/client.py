@@ -1,25 +1,32 @@
 """The remote engine's HTTP client for one `vllm serve`.
 
-It streams completions, and sorts failures into two kinds: `InvalidJobError` if any server would refuse the request, and
-`ServerError` if another server may succeed. `completions.py` builds the bodies and reads the events.
+It streams completions, and sorts failures into two kinds: `InvalidJobError` if the server refuses the request, and
+`ServerError` if it fails or cannot be reached. `completions.py` builds the bodies and reads the events.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import ssl
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import aclosing
 from typing import Any
 
 import httpx2
 
 from segue.service.errors import StartError
 from segue_worker.engines.base import InvalidJobError
-from segue_worker.engines.remote.completions import Json, ServerError
+from segue_worker.engines.remote.completions import BrokenStreamError, EngineError, Json, ServerError
 from segue_worker.settings import WorkerSettings
 
+Connection = httpx2.AsyncClient
+
 _CONNECT_TIMEOUT_S = 10.0
+_RECONNECT_FOR_S = 2.0  # After this, a router tries another worker, or this one again.
+_RECONNECT_INTERVAL_S = 0.2
 _GET_TIMEOUT_S = 5.0
 _MAX_EVENT_BYTES = 128 << 20  # The first event repeats the prompt, and may have all its logprobs.
 _MAX_MESSAGE_CHARS = 300
@@ -49,8 +56,8 @@ class Client:
         except OSError as error:
             raise StartError(f"{settings.engine_ca_file} is unusable ({error})", remedy="give a PEM file") from None
 
-    def _connect(self) -> httpx2.AsyncClient:
-        """Return the HTTP client for one request."""
+    def connect(self) -> Connection:
+        """Return an HTTP client for one request at a time, which connects when it must. The caller closes it."""
         return httpx2.AsyncClient(
             base_url=self.url,
             headers=self._headers,
@@ -61,15 +68,8 @@ class Client:
 
     async def get(self, path: str) -> httpx2.Response:
         """Return the response, whatever its status. Raises `ServerError` if there is none."""
-        return await self._send("GET", path, timeout=_GET_TIMEOUT_S)
-
-    async def _send(self, method: str, path: str, **options: Any) -> httpx2.Response:
-        """Send a request whose response is not streamed. `options` are those of `httpx2.AsyncClient.request`."""
-        try:
-            async with self._connect() as http:
-                return await http.request(method, path, **options)
-        except (httpx2.HTTPError, OSError) as error:
-            raise ServerError(f"no answer from the vLLM server ({_describe(error)})") from error
+        async with self.connect() as connection:
+            return await _send(connection, "GET", path, timeout=_GET_TIMEOUT_S)
 
     async def count_ranks(self, model: str) -> int:
         """Return the number of data-parallel ranks, by requesting a rank that cannot exist.
@@ -82,16 +82,21 @@ class Client:
         """
         # The request is not streamed, because the server would then log a traceback.
         body = {"model": model, "prompt": [0], "max_tokens": 1}
-        response = await self._send("POST", "/v1/completions", json=body, headers={_RANK_HEADER: str(_IMPOSSIBLE_RANK)})
+        headers = {_RANK_HEADER: str(_IMPOSSIBLE_RANK)}
+        async with self.connect() as connection:
+            response = await _send(connection, "POST", "/v1/completions", json=body, headers=headers)
         refusal = _UNKNOWN_RANK.match(_error_message(_parse(response.content)))
         return int(refusal[1]) if refusal else 1
 
-    async def complete(self, body: Json, rank: int | None = None) -> AsyncGenerator[Json, None]:
+    async def complete(
+        self, body: Json, rank: int | None = None, on_accepted: Callable[[], None] = lambda: None
+    ) -> AsyncGenerator[Json, None]:
         """Yield the events of a streamed completion. Closing the generator aborts the request.
 
         Args:
             body: The request.
             rank: The data-parallel rank that must run it. With None, the server chooses.
+            on_accepted: Called at the server's status 200, which vLLM sends before it computes anything.
 
         Raises:
             InvalidJobError: If the server refuses the request as invalid.
@@ -100,11 +105,12 @@ class Client:
         headers = {} if rank is None else {_RANK_HEADER: str(rank)}
         try:
             async with (
-                self._connect() as http,
-                http.stream("POST", "/v1/completions", json=body, headers=headers) as response,
+                self.connect() as connection,
+                aclosing(await _open_stream(connection, body, headers)) as response,
             ):
                 if response.status_code != httpx2.codes.OK:
                     raise _refusal(response.status_code, _parse(await response.aread()), body)
+                on_accepted()
 
                 async for line in _lines(response.aiter_bytes()):
                     if not line.startswith(b"data:"):
@@ -117,8 +123,45 @@ class Client:
                         raise _refusal(event["error"].get("code"), event, body)
                     yield event
         except (httpx2.HTTPError, OSError) as error:
-            raise ServerError(f"the connection to the vLLM server failed ({_describe(error)})") from error
-        raise ServerError("the vLLM server's stream ended early")
+            raise BrokenStreamError(f"the connection to the vLLM server failed ({_describe(error)})") from error
+        raise BrokenStreamError("the vLLM server's stream ended early")
+
+
+async def check_health(connection: Connection) -> None:
+    """Request `/health`.
+
+    Raises:
+        EngineError: If vLLM reports that its engine is dead.
+        ServerError: If there is no response, or another unsuccessful one.
+    """
+    response = await _send(connection, "GET", "/health", timeout=_GET_TIMEOUT_S)
+    if response.is_success:
+        return
+    problem = f"/health answers with status {response.status_code}"
+    # A proxy that cannot reach the server may send this status too, but with an explanation.
+    is_from_vllm = response.status_code == httpx2.codes.SERVICE_UNAVAILABLE and not response.content
+    raise EngineError(problem) if is_from_vllm else ServerError(problem)
+
+
+async def _send(connection: Connection, method: str, path: str, **options: Any) -> httpx2.Response:
+    """Send a request whose response is not streamed. `options` are those of `httpx2.AsyncClient.request`."""
+    try:
+        return await connection.request(method, path, **options)
+    except (httpx2.HTTPError, OSError) as error:
+        raise _no_answer(error) from error
+
+
+async def _open_stream(connection: Connection, body: Json, headers: Mapping[str, str]) -> httpx2.Response:
+    """Send a completion request until a response begins, for up to `_RECONNECT_FOR_S`."""
+    request = connection.build_request("POST", "/v1/completions", json=body, headers=headers)
+    deadline = time.monotonic() + _RECONNECT_FOR_S
+    while True:
+        try:
+            return await connection.send(request, stream=True)
+        except (httpx2.HTTPError, OSError) as error:
+            if time.monotonic() >= deadline:
+                raise _no_answer(error) from error
+        await asyncio.sleep(_RECONNECT_INTERVAL_S)
 
 
 async def _lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -153,7 +196,9 @@ def _refusal(status: object, answer: Mapping[str, Any], body: Json) -> Exception
     if _UNKNOWN_RANK.match(message):
         return ServerError("the vLLM server has fewer data-parallel ranks than before; restart the worker")
     if status not in _INVALID_STATUSES:
-        return ServerError(f"the vLLM server answered with status {status}; see its log")
+        problem = f"the vLLM server answered with status {status}; see its log"
+        is_internal = status == httpx2.codes.INTERNAL_SERVER_ERROR and "error" in answer
+        return EngineError(problem) if is_internal else ServerError(problem)
     if "structured_outputs" in body and "grammar" in message.lower():
         return InvalidJobError("the vLLM server cannot compile the grammar; simplify it")
 
@@ -161,6 +206,10 @@ def _refusal(status: object, answer: Mapping[str, Any], body: Json) -> Exception
     safe_part = re.split(r"[{\n]", message, maxsplit=1)[0]
     summary = safe_part[:_MAX_MESSAGE_CHARS].strip() or f"status {status}"
     return InvalidJobError(f"the vLLM server refused the request: {summary}")
+
+
+def _no_answer(error: Exception) -> ServerError:
+    return ServerError(f"no answer from the vLLM server ({_describe(error)})")
 
 
 def _describe(error: Exception) -> str:

@@ -40,19 +40,37 @@ import numpy.typing as npt
 from segue.protocol.messages import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue_worker.engines.base import MIN_LOGPROB
 from segue_worker.engines.remote.lark import mask_grammar, to_lark
-from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
-from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distribution_parameters
+from segue_worker.engines.vllm_sampling import (
+    MAX_ALLOWED_TOKENS,
+    choice_seed,
+    clamped_bias,
+    distribution_parameters,
+    validate_for_vllm,
+)
 
 Json = dict[str, Any]
 
 _MAX_BIAS = 100.0  # vLLM's API clamps to this, and JSON has no infinity.
-_MAX_ALLOWED_IDS = 1_024  # A longer `allowed_token_ids` raises an error inside vLLM's V2 model runner.
+# The server adds its model's EOS tokens to a request's stop tokens, even with `ignore_eos`. Its API does not list them.
+_MAX_SERVER_EOS_TOKENS = 32
 # An event's finish reason is null until the request ends.
 _FINISH_REASONS = {None: FinishReason.UNSPECIFIED, "stop": FinishReason.STOP, "length": FinishReason.LENGTH}
 
 
 class ServerError(Exception):
     """The server failed a request, or cannot be reached. Another server may succeed."""
+
+
+class EngineError(ServerError):
+    """The server itself reports an internal error, as it does when its engine has crashed."""
+
+
+class AbortedError(ServerError):
+    """The server has aborted the request, as it does in an orderly shutdown."""
+
+
+class BrokenStreamError(ServerError):
+    """The connection ended after the server had accepted the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +110,7 @@ def request_body(job: GenerationRequest, vocab: int, *, seeded: bool) -> Json:
     Raises:
         InvalidJobError: If no server could run the job.
     """
-    _validate(job, vocab)
+    validate_for_vllm(job, vocab, added_stop_tokens=_MAX_SERVER_EOS_TOKENS)
     sampling = job.sampling
     earlier_tokens = len(job.tokens) - job.output_start
     remaining_min_tokens = max(0, sampling.min_tokens - earlier_tokens)
@@ -148,7 +166,7 @@ def restrict_to_one_token(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
     as a grammar.
     """
     allowed = _first_token_restriction(body, mask).allowed
-    if allowed.size <= _MAX_ALLOWED_IDS:
+    if allowed.size <= MAX_ALLOWED_TOKENS:
         body = body | {"allowed_token_ids": allowed.tolist()}
         body.pop("structured_outputs", None)
     else:
@@ -209,8 +227,9 @@ def _read_usage(usage: Mapping[str, Any], job: GenerationRequest) -> CompletionE
 
 def _read_choice(choice: Mapping[str, Any], job: GenerationRequest, *, may_echo_prompt: bool) -> CompletionEvent:
     reason = _FINISH_REASONS.get(choice.get("finish_reason"))
-    if reason is None:  # An unknown reason, such as "abort".
-        raise ServerError(f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}")
+    if reason is None:
+        problem = f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}"
+        raise AbortedError(problem) if choice["finish_reason"] == "abort" else ServerError(problem)
 
     # With prompt logprobs, tokens come as names such as "token_id:42", and the first names repeat the prompt.
     # For a prompt of 3 tokens, the indices 1 and 2 give its logprobs, and the output starts at index 3.
@@ -235,13 +254,6 @@ def _read_choice(choice: Mapping[str, Any], job: GenerationRequest, *, may_echo_
         tuple(value for entry in prompt for value in entry.top_logprobs),
     )
     return CompletionEvent(tokens, logprobs, prompt_logprobs, reason)
-
-
-def _validate(job: GenerationRequest, vocab: int) -> None:
-    validate_tokens(job.tokens, vocab)
-    sampling = job.sampling
-    validate_sampling(sampling, vocab)
-    validate_prompt_logprobs(job)
 
 
 def _token_id(name: str) -> int:

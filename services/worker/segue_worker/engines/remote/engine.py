@@ -19,8 +19,8 @@ The engine cannot see the server's KV cache, so it accepts every reservation, an
 `HealthMonitor` stops the worker if the server is down, and its streams then continue on other workers. The restarted
 worker waits for the server and probes it again, because it may come back with another model or version.
 
-The server does not report when it starts a prefill. So `JobStarted` is emitted at once, and the worker's crash report
-names every job that has no token yet.
+The server does not report when it starts a prefill. So `JobStarted` is emitted when it accepts the request, and a crash
+report names every accepted job that has no token yet.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class RemoteEngine:
 
         self._sink: EventSink = lambda _: None
         self._events: list[EngineEvent] = []  # The next batch for the sink.
-        self._health = HealthMonitor(self._client, self._on_server_down)
+        self._health = HealthMonitor(self._client, self._on_engine_failed)
         self._closing = False
 
     # --- Lifecycle ---
@@ -194,17 +194,18 @@ class RemoteEngine:
 
     async def aclose(self) -> None:
         self._closing = True
-        tasks = self._health.cancel()
+        tasks = []
         for job in self._jobs.values():
             if job.task is not None:
                 self.cancel(job.assignment)
                 tasks.append(job.task)
+        await self._health.aclose()
         if tasks:
             await asyncio.wait(tasks)
         self._flush()
         self._server.grammar_threads.shutdown(wait=False, cancel_futures=True)
 
-    def _on_server_down(self) -> None:
+    def _on_engine_failed(self) -> None:
         self._emit(EngineFailed())
         self._flush()
 
@@ -316,6 +317,7 @@ class RemoteEngine:
             evicted_pages={},
             prefilled_tokens=self._prefilled_tokens,
             delayed_jobs=_DelayedJobs(self._jobs),
+            silence_ms=self._health.silence_ms,
         )
 
     def pending_calls(self) -> Collection[PendingCall]:
@@ -365,15 +367,13 @@ class RemoteEngine:
 
     async def _run(self, job: Job, rank: Rank, answer: Answer) -> JobEnded:
         """Generate a job's answer, and return its last event."""
-        self._emit(JobStarted(job.assignment, job.expected_cached_tokens))
+        on_started = partial(self._emit, JobStarted(job.assignment, job.expected_cached_tokens))
         try:
-            reason = await answer.generate(partial(self._on_tokens, job, rank, answer))
+            reason = await answer.generate(on_started, partial(self._on_tokens, job, rank, answer))
         except InvalidJobError as error:
             return JobEnded.from_error(job.assignment, error)
         except ServerError as error:
-            # If the server is down, stop the worker before this error is reported. Otherwise a router could spend the
-            # request's other attempts on this worker.
-            await self._health.check()
+            await self._health.check_after(error)
             return JobEnded.from_error(job.assignment, error)
 
         cached_tokens = job.expected_cached_tokens if answer.cached_tokens is None else answer.cached_tokens
@@ -392,6 +392,7 @@ class RemoteEngine:
             self._emit(task.result())
 
     def _on_tokens(self, job: Job, rank: Rank, answer: Answer, event: CompletionEvent) -> None:
+        self._health.record_tokens()
         rank.record_tokens(job, len(event.tokens))
         if job in rank.prefilling:
             self._on_first_token(job, rank)

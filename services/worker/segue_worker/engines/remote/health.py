@@ -1,66 +1,132 @@
-"""Watch a vLLM server's `/health`, and stop the worker if the server is down.
+"""Watch a vLLM server, tell routers how long it has been silent, and stop the worker if it is down.
 
-`RemoteEngine` has the server checked every second, and also whenever a job fails with a `ServerError`.
+Any token shows that the server is alive, and so does a successful `/health`. That is requested twice a second, and
+whenever a job fails. If it does not succeed, the first matching row applies:
+
+    observation                              meaning                the worker
+    `/health` reports a dead engine          its engine crashed     sends a crash report, and exits
+    tokens still arrive                      it is only busy        goes on
+    a request has just got error 500         its engine crashed     sends a crash report, and exits
+    a stream has just broken off             it was killed          exits
+    it has been silent for `_MAX_SILENCE_S`  it is lost             exits
+    none of these                            unknown                reports `silence_ms`, and routers move its requests
+
+Only a crash report names prompts, because a prompt is no likely cause of a kill or of a lost network.
+An orderly shutdown also ends with a dead engine. So there is no crash report if the server has just aborted a request.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Callable
 
-from segue.supervision import report_crash, spawn
-from segue_worker.engines.remote.client import Client
-from segue_worker.engines.remote.completions import ServerError
+from segue.supervision import report_crash, spawn, wait_until_set
+from segue_worker.engines.remote.client import Client, Connection, check_health
+from segue_worker.engines.remote.completions import AbortedError, BrokenStreamError, EngineError, ServerError
 
-_INTERVAL_S = 1.0
+_INTERVAL_S = 0.5
 _RETRY_S = 0.1
 _ATTEMPTS = 3
+_MAX_SILENCE_S = 8.0
+"""vLLM takes longer than this to start, so a worker never uses a restarted server without probing it again."""
+_MAX_JOB_DELAY_S = 2.0
+_SHUTDOWN_S = 10.0  # How long an aborted request counts as a sign of a shutdown.
 
 
 class HealthMonitor:
-    """Checks one server. If it is down, this calls `on_down` and then reports a crash, which stops the worker."""
+    """Checks one server. If its engine has crashed, this calls `on_engine_failed` before it stops the worker."""
 
-    def __init__(self, client: Client, on_down: Callable[[], None]) -> None:
+    def __init__(self, client: Client, on_engine_failed: Callable[[], None]) -> None:
         self._client = client
-        self._on_down = on_down
-        self._periodic_task: asyncio.Task[None] | None = None
-        self._latest_check: asyncio.Task[None] | None = None
+        self._on_engine_failed = on_engine_failed
+        self._task: asyncio.Task[None] | None = None
+        self._silent_since: float | None = None  # Set from the start of a check until `/health` succeeds.
+        self._last_tokens_at = -math.inf
+        self._last_abort_at = -math.inf
+        self._job_errors: set[type[ServerError]] = set()  # Since the latest check began.
+        self._check_wanted = asyncio.Event()
+        self._next_check_passed = asyncio.Event()  # Belongs to the check that has yet to begin.
+
+    @property
+    def silence_ms(self) -> int:
+        """How long a check has been pending or failing without any token from the server."""
+        if self._silent_since is None:
+            return 0
+        return int(1e3 * (time.monotonic() - max(self._silent_since, self._last_tokens_at)))
 
     def start(self) -> None:
-        self._periodic_task = spawn(self._check_periodically(), "vLLM server's health")
+        self._task = spawn(self._run(), "vLLM server's health")
 
-    def cancel(self) -> list[asyncio.Task[object]]:
-        """Cancel the monitor's tasks, and return them so that the caller can wait for their end."""
-        tasks: list[asyncio.Task[object]] = [
-            task for task in (self._periodic_task, self._latest_check) if task is not None
-        ]
-        for task in tasks:
-            task.cancel()
-        return tasks
+    async def aclose(self) -> None:
+        # The HTTP client can swallow a cancellation as it connects.
+        while self._task is not None and self._task.cancel():
+            await asyncio.wait({self._task}, timeout=_RETRY_S)
 
-    async def check(self) -> None:
-        """Check the server now. Hundreds of streams fail at once, so concurrent callers share one check."""
-        if self._latest_check is None or self._latest_check.done():
-            self._latest_check = spawn(self._run_check(), "health check")
-        await asyncio.wait({self._latest_check})
+    def record_tokens(self) -> None:
+        self._last_tokens_at = time.monotonic()
 
-    async def _check_periodically(self) -> None:
+    async def check_after(self, error: ServerError) -> None:
+        """Check the server because a job has failed. Hundreds of streams fail at once, and they share one check.
+
+        Unless the check passes, this takes `_MAX_JOB_DELAY_S`. The job is thus still running if a crash report follows,
+        and a short outage does not use up its request's attempts.
+        """
+        if isinstance(error, AbortedError):
+            self._last_abort_at = time.monotonic()
+        self._job_errors.add(type(error))
+        self._check_wanted.set()
+        await wait_until_set(self._next_check_passed, _MAX_JOB_DELAY_S)
+
+    async def _run(self) -> None:
+        # The checks keep their connection, so that a failure of new connections does not look like a silent server.
+        async with self._client.connect() as connection:
+            problem = await self._wait_until_down(connection)
+            was_shut_down = time.monotonic() < self._last_abort_at + _SHUTDOWN_S
+            if isinstance(problem, EngineError) and not was_shut_down:
+                self._on_engine_failed()
+            message = f"the vLLM server at {self._client.url} is down: {problem}; a restarted worker waits for it"
+            report_crash("the engine failed", ServerError(message))
+
+    async def _wait_until_down(self, connection: Connection) -> ServerError:
+        """Apply the module's table after each check, and return the reason for the worker to exit."""
         while True:
-            await asyncio.sleep(_INTERVAL_S)
-            await self.check()
+            await wait_until_set(self._check_wanted, _INTERVAL_S)
+            self._check_wanted.clear()
+            earlier_errors = self._job_errors
+            self._job_errors = set()
+            passed = self._next_check_passed
+            self._next_check_passed = asyncio.Event()
 
-    async def _run_check(self) -> None:
-        """Request /health until it succeeds. The server is down if all attempts fail."""
+            problem = await self._check(connection)
+            job_errors = earlier_errors | self._job_errors
+            if problem is None:
+                passed.set()
+            elif isinstance(problem, EngineError):
+                return problem
+            elif EngineError in job_errors:  # A crashed vLLM may exit before the check.
+                return EngineError(f"a request got error 500, and then {problem}")
+            elif BrokenStreamError in job_errors or self.silence_ms >= 1e3 * _MAX_SILENCE_S:
+                return problem
+
+    async def _check(self, connection: Connection) -> ServerError | None:
+        """Request `/health` until it succeeds. Return the problem, or None if the server is healthy or only busy."""
+        if self._silent_since is None:
+            self._silent_since = time.monotonic()
+        problem = None
         for attempt in range(_ATTEMPTS):
+            began_at = time.monotonic()
             await asyncio.sleep(attempt * _RETRY_S)
             try:
-                response = await self._client.get("/health")
-                if response.is_success:
-                    return
-                problem = f"/health answers with status {response.status_code}"
+                await check_health(connection)
             except ServerError as error:
-                problem = str(error)
+                if not isinstance(problem, EngineError):  # A crashed vLLM may also exit between two attempts.
+                    problem = error
+            else:
+                self._silent_since = None
+                return None
 
-        message = f"the vLLM server at {self._client.url} is down: {problem}; a restarted worker waits for it"
-        self._on_down()
-        report_crash("the engine failed", ServerError(message))
+        # Only the last attempt's tokens count. Earlier ones may have been on their way when the server died.
+        is_only_busy = self._last_tokens_at > began_at and not isinstance(problem, EngineError)
+        return None if is_only_busy else problem

@@ -27,9 +27,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from segue.protocol.messages import GenerationRequest, Sampling
+from segue_worker.engines.vllm_sampling import MAX_BIASED_TOKENS
 
-MAX_BIASED_TOKENS = 1_024
-"""A longer `logit_bias` raises an error inside vLLM's V2 model runner, which ends the server."""
 _MAX_CLIENT_BIASED_TOKENS = MAX_BIASED_TOKENS // 2
 
 

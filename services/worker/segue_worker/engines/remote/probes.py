@@ -22,7 +22,7 @@ from segue.service.errors import StartError
 from segue.service.startup import wait_for_dependency
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
-from segue_worker.engines.remote.client import Client
+from segue_worker.engines.remote.client import Client, check_health
 from segue_worker.engines.remote.completions import CompletionEvent, ServerError, read_event, request_body
 from segue_worker.settings import WorkerSettings
 
@@ -166,9 +166,8 @@ class Prober:
             StartError: If the server cannot generate from token ids, or has another tokenizer.
         """
         try:
-            health = await self._client.get("/health")
-            if not health.is_success:
-                raise ServerError(f"/health answers with status {health.status_code}")
+            async with self._client.connect() as connection:
+                await check_health(connection)
             await self._check_tokenizer()
             events = await self._generate(self._test_request(Sampling(), new_tokens=1))
             usage_event = events[-1]

@@ -12,6 +12,8 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
+from segue_cli.embedded.ports import free_ports
+
 
 def first_tokens(body: dict[str, Any]) -> list[int]:
     """Return the tokens with which a request that is restricted to a mask may begin."""
@@ -30,10 +32,14 @@ class Call:
     started: bool = False
     rank: int | None = None
 
-    def event(self, event: object) -> None:
+    def accept(self) -> None:
+        """Send status 200, as vLLM does before the prefill."""
         if not self.started:
             self.writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n")
         self.started = True
+
+    def event(self, event: object) -> None:
+        self.accept()
         data = event if isinstance(event, str) else json.dumps(event, ensure_ascii=False)
         self.writer.write(f": keep-alive\n\ndata: {data}\n\n".encode())
 
@@ -45,6 +51,11 @@ class Call:
         self.tokens(*tokens, finish_reason=reason, **fields)
         self.event({"choices": [], "usage": {"prompt_tokens_details": {"cached_tokens": cached_tokens}}})
         self.event("[DONE]")
+        self.writer.close()
+
+    def fail(self) -> None:
+        """End the stream as vLLM does when its engine dies."""
+        self.event({"error": {"code": 500, "message": "internal error"}})
         self.writer.close()
 
     def respond(self, status: int, body: object) -> None:
@@ -61,7 +72,8 @@ class ScriptedServer:
     root: str
     url: str = ""
     key: str = ""
-    healthy: bool = True
+    health: tuple[int, str] = (200, "")
+    silent: bool = False  # New requests get no response.
     automatic: bool = True
     follows_grammars: bool = True
     draws_by_position: bool = True
@@ -69,17 +81,36 @@ class ScriptedServer:
     ranks: int = 1
     version: str = "0.36.0"
     calls: asyncio.Queue[Call] = field(default_factory=asyncio.Queue)
+    _port: int = field(init=False, default_factory=lambda: free_ports(1)[0])
+    _listener: asyncio.Server = field(init=False)
+    _writers: set[asyncio.StreamWriter] = field(init=False, default_factory=set)
+
+    async def listen(self, tls: ssl.SSLContext | None = None) -> None:
+        """Accept connections, always on the same port."""
+        self._listener = await asyncio.start_server(self.serve, "127.0.0.1", self._port, ssl=tls, backlog=1_024)
+        self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self._port}"
+
+    def refuse_connections(self) -> None:
+        self._listener.close()
+
+    def kill(self) -> None:
+        self.refuse_connections()
+        for writer in self._writers:
+            writer.transport.abort()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._writers.add(writer)
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
             headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
             call = Call(json.loads(await reader.readexactly(int(headers.get("content-length", 0))) or "{}"), writer)
-            self._route(first.split()[1], headers, call)
+            if not self.silent:
+                self._route(first.split()[1], headers, call)
             with suppress(ConnectionError):
                 await reader.read()
             call.closed.set()
         writer.close()
+        self._writers.remove(writer)
 
     def _route(self, path: str, headers: dict[str, str], call: Call) -> None:
         if "x-data-parallel-rank" in headers:
@@ -92,7 +123,7 @@ class ScriptedServer:
         if self.key and headers.get("authorization") != f"Bearer {self.key}":
             call.respond(401, "")
         elif path == "/health":
-            call.respond(200 if self.healthy else 503, "")
+            call.respond(*self.health)
         elif path in pages:
             call.respond(200, pages[path])
         elif path != "/v1/completions":
@@ -122,9 +153,8 @@ class ScriptedServer:
 
 @asynccontextmanager
 async def listening(server: ScriptedServer, tls: ssl.SSLContext | None = None) -> AsyncIterator[ScriptedServer]:
-    listener = await asyncio.start_server(server.serve, "127.0.0.1", 0, ssl=tls, backlog=1_024)
-    server.url = f"{'https' if tls else 'http'}://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+    await server.listen(tls)
     try:
         yield server
     finally:
-        listener.close()
+        server.refuse_connections()

@@ -97,7 +97,7 @@ async def test_a_refusal_is_invalid_and_quotes_no_input(driver: Driver, server: 
 async def test_an_idle_worker_stops_when_its_server_is_down(driver: Driver, server: ScriptedServer) -> None:
     crashes: list[BaseException] = []
     with handle_crashes(lambda _, error: crashes.append(error)):
-        server.healthy = False
+        server.health = (503, "")
         await until(lambda: crashes)
         await driver.engine.aclose()
     assert f"{server.url} is down" in str(crashes[0])
@@ -141,3 +141,18 @@ async def test_a_purge_changes_the_cache_salt_of_one_tenant_and_forgets_its_pref
     assert driver.engine.residency_since(None).added == others
     assert old_salt != await generate() == await generate()
     assert await generate(tenant_salt="ee" * 32) == other_salt
+
+
+@pytest.mark.parametrize(
+    ("fields", "problem"),
+    [
+        ({"sampling": Sampling(min_tokens=1), "stop_token_ids": tuple(range(128))}, "128 stop tokens"),
+        ({"sampling": Sampling(logit_bias=((7, 1.0),) * 1_025)}, "1025 entries"),
+    ],
+)
+async def test_a_job_that_would_end_vllms_engine_is_not_sent(
+    driver: Driver, server: ScriptedServer, fields: dict[str, object], problem: str
+) -> None:
+    ended = await ending(driver, driver.submit(driver.reserve(prompt(10), **fields)))
+    assert ended.invalid and problem in ended.error
+    assert server.calls.empty()

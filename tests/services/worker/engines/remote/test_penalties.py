@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from segue.protocol.messages import GenerationRequest, Sampling
-from segue_worker.engines.remote.penalties import MAX_BIASED_TOKENS, RepeatFinder, can_carry_penalties, carry_penalties
+from segue_worker.engines.remote.penalties import RepeatFinder, can_carry_penalties, carry_penalties
+from segue_worker.engines.vllm_sampling import MAX_BIASED_TOKENS
 
 PROMPT = (0,)
 

@@ -1,8 +1,9 @@
-"""On a stock `vllm serve`, a resumed answer follows its grammar as the uninterrupted one does."""
+"""On a stock `vllm serve`, a resumed answer follows its grammar, and no sampling parameters end the engine."""
 
 from __future__ import annotations
 
 import json
+import random
 from contextlib import aclosing
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -18,8 +19,8 @@ from segue_worker.engines.remote.probes import Prober
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import Driver, Run, prompt
 from tests.support import polling
-from tests.support.engines import VLLM_032_V1, VLLM_036, VllmBuild, distinct
-from tests.support.random_models import write_random_model
+from tests.support.engines import VLLM_032_V1, VLLM_036, VLLM_BUILDS, VllmBuild, distinct
+from tests.support.random_models import write_model_with_vocabulary, write_random_model
 from tests.support.vllm_server import vllm_servers
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
@@ -85,3 +86,79 @@ async def test_redraws_repeat_the_servers_own_constrained_answer(
             ending = {"sampling": Sampling(grammar="start: <[10]>"), "stop_token_ids": (1,), "output_start": 20}
             ended = await driver.generate((*prompt(20), 10), LENGTH, **ending)
             assert ended.tokens == (1,) and ended.events[-1].finish_reason is FinishReason.STOP
+
+
+VOCABULARY = 2_048
+
+
+def bias(count: int, value: float) -> tuple[tuple[int, float], ...]:
+    return tuple((token, value) for token in range(count))
+
+
+def stops(count: int) -> tuple[int, ...]:
+    return tuple(range(300, 300 + count))  # The model's EOS is not among them, so the server adds it.
+
+
+AT_LIMITS = {
+    "temperature": (0.0, 1e-30, 0.005, 0.01, 2.0),
+    "top_p": (1e-45, 1e-6, 1 - 1e-7, 1.0),
+    "top_k": (1, VOCABULARY - 1, VOCABULARY, 2**31 - 1),
+    "min_p": (1e-45, 1.0),
+    "repetition_penalty": (0.001, 1_000.0),
+    "presence_penalty": (-2.0, 2.0),
+    "frequency_penalty": (-2.0, 2.0),
+    "seed": (0, 2**63, 2**64 - 1),
+    "min_tokens": (1, 2, 2**31 - 1),
+    "logprobs": (1, 21),
+    "prompt_logprobs": (1, 21),
+    "logit_bias": (bias(512, 1.0), bias(1_023, 100.0), bias(1_024, -100.0), ((VOCABULARY - 1, 1e30),)),
+    "grammar": ("start: <[10]>*", "start: <[10]>", "start: /(?s:.*)/"),
+    "stop_token_ids": (stops(95), stops(96), (1, VOCABULARY - 1, VOCABULARY, 2**32 - 1), (1, 1)),
+}
+BEYOND_LIMITS = [
+    {"temperature": 2.01},
+    {"top_p": 1.01},
+    {"min_p": 1.01},
+    {"repetition_penalty": -1.0},
+    {"presence_penalty": 2.01},
+    {"frequency_penalty": -2.01},
+    {"logprobs": 22},
+    {"logprobs": VOCABULARY + 1},
+    {"prompt_logprobs": 22},
+    {"logit_bias": bias(1_025, 1.0)},
+    {"logit_bias": ((VOCABULARY, 1.0),)},
+    *({"min_tokens": 1, "stop_token_ids": stops(count)} for count in (97, 127, 128, 129)),
+]
+
+
+@pytest.mark.parametrize("build", VLLM_BUILDS, ids=str)
+async def test_sampling_parameters_at_and_around_their_limits_leave_the_server_alive(
+    build: VllmBuild, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(polling, "TIMEOUT_S", 900.0)
+    rng = random.Random(0)
+    alone = [{name: value} for name, values in AT_LIMITS.items() for value in values]
+    alone.append({"stop_token_ids": stops(128)})
+    combined = [
+        {name: rng.choice(values) for name, values in AT_LIMITS.items() if rng.random() < share}
+        for share in (0.3, 0.6, 1.0) * 20
+    ]
+
+    async def run(case: dict[str, object], earlier_output: tuple[int, ...] = ()) -> JobEnded:
+        fields = {"temperature": 1.0, **case}
+        stop_token_ids = fields.pop("stop_token_ids", (1,))
+        job = {"sampling": Sampling(**fields), "stop_token_ids": stop_token_ids, "output_start": 4}
+        return (await driver.generate(prompt(4) + earlier_output, max_new_tokens=2, **job)).events[-1]
+
+    async with vllm_servers(build, write_model_with_vocabulary(tmp_path, VOCABULARY), 1, sink=print) as (server,):
+        settings = WorkerSettings(engine="remote", engine_url=server.url, engine_timeout_s=900)
+        async with aclosing(await load_remote_engine(settings)) as remote:
+            driver = Driver(remote)
+            for case in BEYOND_LIMITS:
+                assert (await run(case)).invalid, case
+            assert (await run({"stop_token_ids": stops(129)})).invalid == (build.version == "0.36")
+            for case in alone + combined:
+                assert (await run(case)).error == "", case
+            for case in combined:
+                assert (await run(case, earlier_output=(10,))).error == "", case
+        assert driver.running_at_failure is None

@@ -23,11 +23,8 @@ import numpy.typing as npt
 from segue.protocol.messages import NO_PROMPT_LOGPROBS, GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
 from segue_worker.engines.grammar import Grammar, load_grammar_tokenizer, validate_grammar
-from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
 from segue_worker.engines.vllm.host.internals.images import ExpandedPrompt, ImageProcessor
 from segue_worker.engines.vllm.host.internals.requests import (
-    MAX_NUM_LOGIT_BIAS_TOKENS,
-    MAX_NUM_STOP_TOKEN_IDS,
     JobRequest,
     StepOutput,
     eos_token_ids,
@@ -36,7 +33,7 @@ from segue_worker.engines.vllm.host.internals.requests import (
 )
 from segue_worker.engines.vllm.host.masks import JobMasks
 from segue_worker.engines.vllm.host.protocol import Ended, Output, Submit
-from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distribution_parameters
+from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distribution_parameters, validate_for_vllm
 
 ENGINE_ARGUMENTS: Mapping[str, Any] = {
     "logprobs_mode": "raw_logprobs",
@@ -135,26 +132,15 @@ class Translator:
         sampling = request.sampling
         if not 0 < request.output_start <= length:
             raise InvalidJobError(f"output_start={request.output_start} must be between 1 and the {length} tokens")
-        validate_tokens(request.tokens, self._vocab)
-        validate_sampling(sampling, self._vocab)
-        validate_prompt_logprobs(request)
+        validate_for_vllm(request, self._vocab)
         if sampling.grammar:
             validate_grammar(request, self._tokenizer)
 
-        # The rest are limits of vLLM's samplers.
         uses_min_p = sampling.min_p and sampling.temperature  # Greedy sampling ignores it.
         if self._speculates_on_v1 and (sampling.logit_bias or uses_min_p):
             raise InvalidJobError(
                 "this worker speculates on vLLM's V1 model runner, which cannot apply min_p or logit_bias; "
                 "set min_p to 0 and leave logit_bias out"
-            )
-        biases = len(sampling.logit_bias)
-        if biases > MAX_NUM_LOGIT_BIAS_TOKENS:
-            raise InvalidJobError(f"logit_bias has {biases} entries; use at most {MAX_NUM_LOGIT_BIAS_TOKENS}")
-        stops = len(request.stop_token_ids)
-        if sampling.min_tokens and stops > MAX_NUM_STOP_TOKEN_IDS:
-            raise InvalidJobError(
-                f"there are {stops} stop tokens, including EOS; with min_tokens, use at most {MAX_NUM_STOP_TOKEN_IDS}"
             )
 
     def _masks(self, request: GenerationRequest) -> JobMasks | None:
