@@ -148,6 +148,21 @@ def test_a_successor_that_comes_no_closer_takes_over_all_the_same() -> None:
     assert driver.offer.assignment == AssignmentId("r", attempt=2)
 
 
+@pytest.mark.parametrize(
+    "workers",
+    [replace(DRAINING, draining=(OLD, READY.process)), replace(DRAINING, unresponsive=(READY.process,))],
+    ids=["draining", "unresponsive"],
+)
+def test_a_stream_does_not_switch_to_a_successor_that_has_begun_to_leave(workers: LeavingWorkers) -> None:
+    driver = leaving()
+    driver.prefetch()
+    assert driver.prefetched() == ["r", "r"]  # The plan that would make the switch has been requested.
+    driver.feed(workers)
+    driver.plan(READY)
+    assert driver.offer.request.prefetch
+    assert driver.advance() and not driver.cancelled()
+
+
 def test_a_stream_does_not_switch_into_a_queue() -> None:
     driver = leaving()
     for _ in range(MAX_PREFETCHES):
