@@ -17,7 +17,7 @@ from segue_cli.embedded.models import default_cache, prepare
 from segue_cli.exactness import ReferenceModel, reference_model
 from tests.e2e.support import deploy_tiny
 from tests.support.deployment import Deployment
-from tests.support.fork_server import ForkServer
+from tests.support.fork_server import ForkServers
 from tests.support.output_gate import OutputGate
 from tests.support.short_intervals import with_short_intervals
 
@@ -30,19 +30,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session")
-def fork_server() -> Iterator[ForkServer]:
-    with closing(ForkServer()) as server:
-        yield server
+def fork_servers() -> Iterator[ForkServers]:
+    with closing(ForkServers()) as servers:
+        yield servers
 
 
 @pytest.fixture(scope="package", autouse=True)
-def quick_services(fork_server: ForkServer) -> Iterator[None]:
-    """Fork native workers, and shorten the services' intervals. The tests of `segue up` cover the unchanged start."""
+def quick_services(fork_servers: ForkServers) -> Iterator[None]:
+    """Fork the services, and shorten their intervals. The tests of `segue up` cover the unchanged start."""
     start_process = children._start_process
 
     async def start_quickly(spec: children.ChildSpec) -> object:
         spec = with_short_intervals(spec)
-        if fork_server.can_run(spec.environment()):
+        fork_server = fork_servers.choose(spec.argv, spec.environment())
+        if fork_server is not None:
             return await fork_server.run(spec.argv, spec.environment())
         return await start_process(spec)
 
