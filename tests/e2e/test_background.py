@@ -40,7 +40,7 @@ from tests.support.output_gate import OutputGate
 from tests.support.processes import frozen
 from tests.support.router_client import Tenant
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 Json = dict[str, Any]
 
@@ -258,6 +258,7 @@ async def test_response_is_streamed_polled_and_continued(deployment: Deployment)
         assert_continues(parent, await create(api, "more", previous_response_id=parent.id))
 
 
+@pytest.mark.long
 async def test_a_response_that_advances_between_them_survives_five_worker_kills(site: Site) -> None:
     schema = record(words=SCHEMA["properties"]["words"] | {"minItems": 400, "maxItems": 400})
     form = {"text": {"format": AS_ANSWER["text"]["format"] | {"schema": schema}}}
@@ -275,7 +276,9 @@ async def test_a_response_that_advances_between_them_survives_five_worker_kills(
     await site.wait_until_idle()
 
 
-@pytest.mark.parametrize("victim", VICTIMS)
+@pytest.mark.parametrize(
+    "victim", [victim if victim == "cluster" else pytest.param(victim, marks=pytest.mark.long) for victim in VICTIMS]
+)
 async def test_tool_call_and_json_answer_are_unchanged_by_kill(
     site: Site, uninterrupted: dict[str, Any], victim: str
 ) -> None:
@@ -329,6 +332,7 @@ async def test_tool_call_and_json_answer_are_unchanged_by_kill(
         assert resumed["cached_tokens"] >= cached_tokens > answer.usage.input_tokens, attempts
 
 
+@pytest.mark.long
 async def test_response_finishes_without_a_client_after_its_holder_is_killed(site: Site, expected: Any) -> None:
     ingress = site.deployment.cluster.ingress
     queued = await site.start(PLAIN_REQUEST)
@@ -354,6 +358,7 @@ async def test_response_finishes_without_a_client_after_its_holder_is_killed(sit
         assert (await stream.get_final_response()).output_text == expected.output_text
 
 
+@pytest.mark.long
 async def test_draining_holder_releases_its_lease(site: Site, expected: Any) -> None:
     ingress = site.deployment.cluster.ingress
     queued = await site.start(PLAIN_REQUEST)
@@ -375,6 +380,7 @@ async def test_draining_holder_releases_its_lease(site: Site, expected: Any) -> 
     assert ingress.exit_code == 0
 
 
+@pytest.mark.long
 async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site, expected: Any) -> None:
     leases_lost = await site.metric(FIRST_INGRESS, "leases_lost_total")
     claims = await site.metric(SECOND_INGRESS, "claims_total")
@@ -405,6 +411,7 @@ async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site, ex
     assert events[-1].response.segue["attempt_details"][0]["resumed_at"] >= HELD_AT
 
 
+@pytest.mark.long
 async def test_only_its_tenant_can_cancel_a_response_and_that_frees_the_worker(site: Site) -> None:
     stream = await site.start(request("This is cancelled.") | {"stream": True})
     events = [await anext(stream)]
@@ -429,6 +436,7 @@ async def test_only_its_tenant_can_cancel_a_response_and_that_frees_the_worker(s
     await assert_whole_stream(site.second, events)
 
 
+@pytest.mark.long
 async def test_bucket_outage_refuses_new_responses_and_delays_running_ones(site: Site, expected: Any) -> None:
     async def write_failures() -> float:
         return sum([await site.metric(ingress, "write_failures_total") for ingress in (FIRST_INGRESS, SECOND_INGRESS)])
@@ -458,6 +466,7 @@ async def test_bucket_outage_refuses_new_responses_and_delays_running_ones(site:
     assert_same_answer(events[-1].response, expected)
 
 
+@pytest.mark.long
 async def test_delete_and_purge_stop_running_responses_and_remove_their_objects(site: Site) -> None:
     fields = request("This is removed.") | {"stream": True}
     streams = [await site.start(fields, tenant) for tenant in (DEFAULT_TENANT, OTHER_TENANT)]

@@ -28,7 +28,7 @@ from tests.support.files import files_under, read_if_present
 from tests.support.processes import CommandResult, frozen
 from tests.support.router_client import Tenant, generate, generate_request
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 Prompt = Sequence[int]
 

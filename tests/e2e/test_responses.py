@@ -20,7 +20,7 @@ from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, deploy_tiny, print_log, run_
 from tests.support.deployment import Deployment
 from tests.support.processes import frozen
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 OTHER_TENANT = "other"
 LIMITED_TENANT = "limited"
@@ -59,8 +59,9 @@ async def assert_not_found(api: openai.AsyncOpenAI, response: Any) -> None:
     for call in (api.responses.retrieve, api.responses.input_items.list, api.responses.delete):
         with pytest.raises(openai.NotFoundError):
             await call(response.id)
-    with pytest.raises(openai.NotFoundError):
+    with pytest.raises(openai.BadRequestError) as refusal:
         await create(api, "more", previous_response_id=response.id)
+    assert refusal.value.code == "previous_response_not_found"
     with pytest.raises(openai.NotFoundError):
         await api.responses.create(model="tiny", input=[{"id": response.output[0].id}])
 
@@ -84,6 +85,7 @@ async def replica(shared_deployment: Deployment, tmp_path_factory: pytest.TempPa
         yield f"http://{address.target}/v1"
 
 
+@pytest.mark.long
 async def test_two_forks_on_another_replica_share_the_parents_cache(deployment: Deployment, replica: str) -> None:
     async with client(deployment.cluster.base_url) as first, client(replica) as second:
         async for event in await create(first, "Two forks share this prompt. " * 40, stream=True):
@@ -101,11 +103,13 @@ async def test_two_forks_on_another_replica_share_the_parents_cache(deployment: 
         assert_continues(forks[0], await create(first, "on", previous_response_id=forks[0].id))
 
 
+@pytest.mark.long
 async def test_store_false_keeps_nothing(deployment: Deployment) -> None:
     async with client(deployment.cluster.base_url) as api:
         await assert_not_found(api, await create(api, "private", store=False))
 
 
+@pytest.mark.long
 async def test_logprobs_spell_the_text(deployment: Deployment) -> None:
     async with client(deployment.cluster.base_url) as api:
         response = await create(api, "how sure", include=["message.output_text.logprobs"], top_logprobs=2)
@@ -127,6 +131,7 @@ async def test_tenants_are_isolated_and_purged_separately(deployment: Deployment
         await default.responses.retrieve(kept.id)
 
 
+@pytest.mark.long
 async def test_a_tenant_at_its_storage_quota_is_refused_until_it_deletes(deployment: Deployment, replica: str) -> None:
     async with client(replica, LIMITED_TENANT) as limited, client(replica) as default:
         answered = await asyncio.gather(*(create(limited, "hi") for _ in range(3)))
@@ -146,6 +151,7 @@ async def test_a_tenant_at_its_storage_quota_is_refused_until_it_deletes(deploym
         assert (await create(limited, "hi")).store
 
 
+@pytest.mark.long
 async def test_a_conversation_survives_a_full_restart_and_a_store_outage(tmp_path: Path) -> None:
     async with deploy_tiny(state=tmp_path, workers=1) as deployment, client(deployment.cluster.base_url) as api:
         parent = await create(api, "This prompt outlives the cluster. " * 100)

@@ -17,7 +17,7 @@ from tests.support.deployment import Deployment
 from tests.support.otlp import ReceivedSpan
 from tests.support.streams import RecordedStream, record_stream
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 ROOT = "POST /v1/completions"
 INFERENCE = "text_completion tiny"
@@ -125,6 +125,7 @@ async def test_every_api_records_genai_attributes_and_no_text(deployment: Deploy
         assert "swordfish" not in str(spans) and STOP not in str(spans)
 
 
+@pytest.mark.long
 async def test_failed_generation_records_its_error_type(deployment: Deployment) -> None:
     async def cancel(stream: RecordedStream) -> None:
         if stream.deltas == 1:
@@ -138,6 +139,7 @@ async def test_failed_generation_records_its_error_type(deployment: Deployment) 
 
 
 @pytest.mark.parametrize(("victim", "span_name"), [("worker", "attempt"), ("router", "generate")])
+@pytest.mark.long
 async def test_resumed_attempt_links_to_the_one_that_was_killed(
     deployment: Deployment, victim: str, span_name: str
 ) -> None:

@@ -19,7 +19,7 @@ from tests.e2e.support import TIMEOUT_S
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import start_process
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 SOURCES = ("libs", "services", "cli")
 PACKAGES = {"segue", "segue_router", "segue_worker", "segue_catalog", "segue_ingress", "segue_cli"}
@@ -68,6 +68,7 @@ def test_it_has_every_file_of_its_packages(source: Path, wheel: Path) -> None:
     assert files - set(zipfile.ZipFile(wheel).namelist()) == set()
 
 
+@pytest.mark.long
 async def test_segue_up_answers_a_chat_and_imports_nothing_from_the_users_folder(segue: Path, tmp_path: Path) -> None:
     for name in (*SOURCES, *PACKAGES, "grpc", "asyncio"):
         (tmp_path / name).mkdir()

@@ -27,7 +27,7 @@ from tests.services.catalog.support.factories import FULL, OTHER_TOKENS, TOKENS,
 from tests.services.catalog.support.server import TIMEOUT_S, VOLUME, RunningCatalog, job_result
 from tests.support.processes import run_command
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 EXIT_USAGE = 2
 EXIT_PENDING = 3
@@ -56,6 +56,7 @@ def segue(catalog: RunningCatalog, s3_server: MinioServer) -> CacheCommand:
     return CacheCommand(catalog, s3_server)
 
 
+@pytest.mark.long
 async def test_ls_and_show_describe_the_stored_chunks(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
@@ -75,6 +76,7 @@ async def test_ls_and_show_describe_the_stored_chunks(
     assert "chain" in await segue("show", chunks[3].hash)
 
 
+@pytest.mark.long
 async def test_purge_asks_for_confirmation_and_waits_for_workers(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
@@ -111,6 +113,7 @@ async def test_purge_fails_while_the_tenant_keeps_storing_data(
     assert (result["pending"], result["data_left"]) == ([], True)
 
 
+@pytest.mark.long
 async def test_owner_is_derived_from_the_tenants_name_and_the_secret(segue: CacheCommand) -> None:
     segue.env["SEGUE_TENANT_SECRET"] = ""
     assert "set SEGUE_TENANT_SECRET" in await segue("owner", "acme", exit_code=1)
@@ -118,6 +121,7 @@ async def test_owner_is_derived_from_the_tenants_name_and_the_secret(segue: Cach
     assert await segue("owner", "acme") == tenancy.owner(tenancy.salt("acme", b"\xab" * 32)) + "\n"
 
 
+@pytest.mark.long
 async def test_rebuild_and_gc_report_their_results(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
@@ -131,6 +135,7 @@ async def test_rebuild_and_gc_report_their_results(
     assert "nothing to remove" in await segue("gc", "--dry-run")
 
 
+@pytest.mark.long
 async def test_rebuild_fails_until_it_has_read_and_adopted_the_bucket(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +158,7 @@ async def test_rebuild_fails_until_it_has_read_and_adopted_the_bucket(
     assert (await segue.json("rebuild", "--adopt"))["owns_bucket"]
 
 
+@pytest.mark.long
 async def test_verify_reports_each_kind_of_fault(catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand) -> None:
     parent, child = await catalog.checkpoint(tenant, OTHER_TOKENS)
     chunks = await catalog.checkpoint(tenant, TOKENS)
@@ -187,6 +193,7 @@ async def test_verify_reports_each_kind_of_fault(catalog: RunningCatalog, tenant
     assert "swapped" in output and "missing" in output and "content_mismatch" not in output
 
 
+@pytest.mark.long
 async def test_verify_repair_removes_chunks_with_missing_objects(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
@@ -205,6 +212,7 @@ async def test_verify_repair_removes_chunks_with_missing_objects(
     assert "faults: 0" in output and "lost objects: 0" in output
 
 
+@pytest.mark.long
 async def test_verify_repair_removes_chunks_without_a_parent(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
@@ -215,6 +223,7 @@ async def test_verify_repair_removes_chunks_without_a_parent(
     assert set(await catalog.chunks()) == {chunks[0].hash}
 
 
+@pytest.mark.long
 async def test_verify_does_not_report_a_chunk_that_is_removed_meanwhile(
     catalog: RunningCatalog, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -231,6 +240,7 @@ async def test_verify_does_not_report_a_chunk_that_is_removed_meanwhile(
     assert result == verify.Verification(chunks=4, bytes=0, faults=[])
 
 
+@pytest.mark.long
 async def test_verify_repair_deletes_corrupt_objects(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
@@ -250,6 +260,7 @@ async def test_verify_repair_deletes_corrupt_objects(
     assert (repaired["chunks"], repaired["faults"]) == (4, [])
 
 
+@pytest.mark.long
 async def test_errors_name_their_cause(catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand) -> None:
     output = await segue("ls", "--catalog", "127.0.0.1:1", exit_code=1)
     assert output.startswith("segue: catalog at 127.0.0.1:1") and output.count("\n") == 1

@@ -159,8 +159,10 @@ def plain_values(name: str, calls: list[Call]) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.parametrize("name", WRITERS)
+@pytest.mark.parametrize(
+    "name",
+    [name if name in ("qwen3", "qwen3_coder") else pytest.param(name, marks=pytest.mark.long) for name in WRITERS],
+)
 @settings(max_examples=150)
 @given(st.data())
 def test_markup_in_a_value_never_changes_what_runs(name: str, data: st.DataObject) -> None:

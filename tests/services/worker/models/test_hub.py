@@ -16,7 +16,7 @@ from segue_worker.models.content import IDENTITY_FILE
 from tests.services.worker.models.shards import shard
 from tests.support.hub import COMMIT, MODEL, OLD_COMMIT, Hub, local_hub
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.slow
 
 NEEDED = {
     "config.json": b'{"model_type": "llama"}',
@@ -40,6 +40,7 @@ async def download(hub: Hub, model: str = MODEL) -> Path:
     return await prepare(model, hub.root / "segue", lambda *_: None)
 
 
+@pytest.mark.long
 async def test_revision_is_downloaded_even_if_another_is_cached(hub: Hub) -> None:
     hub.old_files = NEEDED | {"two.safetensors": shard("old")}
     latest = await download(hub)
@@ -59,6 +60,7 @@ async def test_downloads_only_needed_files_and_reports_progress(hub: Hub) -> Non
     assert fractions[-1] == 1
 
 
+@pytest.mark.long
 async def test_a_shard_continues_after_a_cut_and_a_server_error(hub: Hub) -> None:
     hub.files["one.safetensors"] = shard("a", size=11 << 20)
     hub.faults = {"one.safetensors": ["cut", "503"], "two.safetensors": ["503"], "info": ["503"]}
@@ -67,6 +69,7 @@ async def test_a_shard_continues_after_a_cut_and_a_server_error(hub: Hub) -> Non
     assert hub.ranges == [f"bytes={10 << 20}-"] and not any(hub.faults.values())
 
 
+@pytest.mark.long
 async def test_a_new_commit_needs_no_space_for_the_shards_that_it_shares(
     hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,6 +86,7 @@ async def test_a_new_commit_needs_no_space_for_the_shards_that_it_shares(
     await download(hub)
 
 
+@pytest.mark.long
 async def test_the_leftovers_of_a_killed_download_are_deleted(hub: Hub) -> None:
     blobs = hub.root / "hub" / "models--owner--model" / "blobs"
     blobs.mkdir(parents=True)
@@ -93,6 +97,7 @@ async def test_the_leftovers_of_a_killed_download_are_deleted(hub: Hub) -> None:
     assert [file.name for file in blobs.glob("*.incomplete")] == ["running.incomplete"]
 
 
+@pytest.mark.long
 async def test_the_remote_engine_downloads_no_weights(hub: Hub) -> None:
     for _ in range(2):
         await prepare(MODEL, hub.root / "segue", lambda *_: None, "remote")
@@ -101,6 +106,7 @@ async def test_the_remote_engine_downloads_no_weights(hub: Hub) -> None:
     assert (await download(hub) / "two.safetensors").is_file()
 
 
+@pytest.mark.long
 async def test_second_start_makes_no_request(hub: Hub) -> None:
     folder = await download(hub)
     hub.requested.clear()
@@ -109,6 +115,7 @@ async def test_second_start_makes_no_request(hub: Hub) -> None:
 
 
 @pytest.mark.parametrize("is_published", [False, True])
+@pytest.mark.long
 async def test_files_that_a_power_loss_cut_short_are_downloaded_again(hub: Hub, is_published: bool) -> None:
     folder = await download(hub)
     os.truncate(folder / "chat_template.jinja", 0)
@@ -121,6 +128,7 @@ async def test_files_that_a_power_loss_cut_short_are_downloaded_again(hub: Hub, 
     assert "one.safetensors" not in hub.requested
 
 
+@pytest.mark.long
 async def test_uses_a_copy_that_another_program_downloaded(hub: Hub) -> None:
     repository = hub.root / "hub" / "models--owner--model"
     snapshot = repository / "snapshots" / COMMIT
@@ -133,6 +141,7 @@ async def test_uses_a_copy_that_another_program_downloaded(hub: Hub) -> None:
     assert hub.requested == []
 
 
+@pytest.mark.long
 async def test_recovers_from_a_partial_download_and_a_cleared_cache(hub: Hub) -> None:
     hub.errors["two.safetensors"] = (403, "")
     with pytest.raises(ModelUnavailableError):
@@ -156,18 +165,21 @@ async def test_recovers_from_a_partial_download_and_a_cleared_cache(hub: Hub) ->
         ("info", (503, ""), "HTTP 503.*local model folder"),
     ],
 )
+@pytest.mark.long
 async def test_http_errors_are_one_line(hub: Hub, name: str, reply: tuple[int, str], message: str) -> None:
     hub.errors[name] = reply
     with pytest.raises(ModelUnavailableError, match=rf"\Amodel '{MODEL}' .*{message}.*\Z"):
         await download(hub)
 
 
+@pytest.mark.long
 async def test_unreachable_hub_is_one_line(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_ENDPOINT", "http://127.0.0.1:1")
     with pytest.raises(ModelUnavailableError, match=r"\Amodel .*127.0.0.1:1 .*Check the connection.*\Z"):
         await download(hub)
 
 
+@pytest.mark.long
 async def test_unusable_models_fail_before_weights_are_downloaded(hub: Hub) -> None:
     hub.files["config.json"] = b'{"model_type": "gpt2"}'
     with pytest.raises(ModelUnavailableError, match="gemma3, llama, mistral, olmo2, phi3, qwen2, qwen3"):
@@ -175,6 +187,7 @@ async def test_unusable_models_fail_before_weights_are_downloaded(hub: Hub) -> N
     assert set(hub.requested) == {"info", "config.json"}
 
 
+@pytest.mark.long
 async def test_a_model_without_tokenizer_json_needs_the_operators(hub: Hub, tmp_path: Path) -> None:
     del hub.files["tokenizer.json"]
     hub.files |= {"tiktoken.model": b"IQ== 0", "tokenization.py": b"raise SystemExit"}
