@@ -17,6 +17,7 @@ Frozen (stored caches depend on it): the encoding of the placeholder ids.
 
 from __future__ import annotations
 
+import math
 import re
 from typing import NamedTuple
 
@@ -27,8 +28,9 @@ FORMATS = ("PNG", "JPEG", "WEBP", "GIF")
 MAX_IMAGE_BYTES = 20 << 20
 MAX_PIXELS = 51_200_000
 """This admits the cameras that are sold as 50 megapixels, whose photos have up to 8,256 by 6,192."""
-MAX_SIDE = 16_384  # In pixels.
 MAX_ASPECT_RATIO = 200  # Qwen's processor refuses more.
+MAX_SIDE = math.isqrt(MAX_PIXELS * MAX_ASPECT_RATIO)
+"""No image within those two limits has a longer side, in pixels."""
 MAX_IMAGES = 100
 """The most images in one prompt."""
 DIGEST_BYTES = 17  # This is what the placeholder ids can hold besides the width and the height.
@@ -45,14 +47,21 @@ The catalog deletes unused images. The interval starts when its `KeepImages` cal
 #     id    first        second to sixth   any further ones
 #     hex   0x5XXXXXXX   0x4XXXXXXX        0x40000000
 _SIDE_BITS = 16
-_SIDE_MASK = (1 << _SIDE_BITS) - 1
 _DIGEST_SHIFT = 2 * _SIDE_BITS
+_SIZE_MASK = (1 << _DIGEST_SHIFT) - 1
 _ID_BITS = 28
 _ID_MASK = (1 << _ID_BITS) - 1
 _ENCODING_IDS = 6
 _FIRST_ID_MARK = 0x5000_0000
 _LATER_ID_MARK = 0x4000_0000
 _SPAN = re.compile(rb"[\x50-\x5f][\x40-\x4f]{5,}")  # Matches the ids' top bytes: a first id, and five or more others.
+
+# The longest sides need more than 16 bits, but the other side is then short. From `_MIN_LONG_SIDE`, the 32 bits of the
+# size are therefore `_LONG_FLAG`, `_TALL_FLAG`, the long side (18) and the short side (12).
+_MIN_LONG_SIDE = 1 << 15  # A smaller width leaves the bit of `_LONG_FLAG` clear.
+_LONG_FLAG = 1 << 31
+_TALL_FLAG = 1 << 30
+_SHORT_SIDE_BITS = 12
 
 
 class Image(NamedTuple):
@@ -72,7 +81,7 @@ class Image(NamedTuple):
         """Return the `length` ids that stand for the image. Raises `ValueError` if they are too few to encode it."""
         if length < _ENCODING_IDS:
             raise ValueError(f"an image needs at least {_ENCODING_IDS} tokens, but the model gives it {length}")
-        value = (int(self.digest, 16) << _DIGEST_SHIFT) | (self.width << _SIDE_BITS) | self.height
+        value = (int(self.digest, 16) << _DIGEST_SHIFT) | _encode_size(self.width, self.height)
         shifts = [_ID_BITS * position for position in reversed(range(_ENCODING_IDS))]
         first, *later = ((value >> shift) & _ID_MASK for shift in shifts)
         padding = [_LATER_ID_MARK] * (length - _ENCODING_IDS)
@@ -96,16 +105,31 @@ def find_image_spans(tokens: TokenIds) -> list[ImageSpan]:
         for token in tokens[match.start() : match.start() + _ENCODING_IDS]:
             value = (value << _ID_BITS) | (token & _ID_MASK)
         digest = (value >> _DIGEST_SHIFT).to_bytes(DIGEST_BYTES).hex()
-        image = Image(digest, width=(value >> _SIDE_BITS) & _SIDE_MASK, height=value & _SIDE_MASK)
+        image = Image(digest, *_decode_size(value & _SIZE_MASK))
         spans.append(ImageSpan(*match.span(), image))
     return spans
+
+
+def _encode_size(width: int, height: int) -> int:
+    short, long = sorted((width, height))
+    if long < _MIN_LONG_SIDE:
+        return (width << _SIDE_BITS) | height
+    return _LONG_FLAG | (_TALL_FLAG if height > width else 0) | (long << _SHORT_SIDE_BITS) | short
+
+
+def _decode_size(bits: int) -> tuple[int, int]:
+    """Return the width and the height."""
+    if not bits & _LONG_FLAG:
+        return divmod(bits, 1 << _SIDE_BITS)
+    long, short = divmod(bits & ~(_LONG_FLAG | _TALL_FLAG), 1 << _SHORT_SIDE_BITS)
+    return (short, long) if bits & _TALL_FLAG else (long, short)
 
 
 def check_size(width: int, height: int, max_pixels: int = MAX_PIXELS) -> None:
     """Raise `ValueError` unless an image of this size, in pixels, may be decoded."""
     short, long = sorted((width, height))
-    if width * height > max_pixels or long > MAX_SIDE:
-        raise ValueError(f"it has {width} by {height} pixels; the limits are {max_pixels:,}, and {MAX_SIDE:,} a side")
+    if width * height > max_pixels:
+        raise ValueError(f"it has {width} by {height} pixels; the limit is {max_pixels:,}")
     if not short or long > MAX_ASPECT_RATIO * short:
         raise ValueError(f"it has {width} by {height} pixels; the aspect ratio may be at most {MAX_ASPECT_RATIO}")
 

@@ -10,13 +10,15 @@ from transformers.models.idefics3.image_processing_pil_idefics3 import Idefics3I
 from transformers.models.qwen2_vl.image_processing_pil_qwen2_vl import smart_resize
 
 from segue.image_rules import ImageRule
-from segue.images import MAX_ASPECT_RATIO, MAX_PIXELS, MAX_SIDE, Image, check_size
+from segue.images import DIGEST_BYTES, MAX_ASPECT_RATIO, MAX_PIXELS, MAX_SIDE, Image, check_size, find_image_spans
+from segue.token_ids import TokenIds
 
 
 def sizes(count: int = 300) -> Iterator[tuple[int, int]]:
     """Yield legal sizes: the extremes, simple ratios at which rounding matters, and random ones."""
     draw = random.Random(0)
-    for side in (1, 2, 16, 48, 327, 2048, 5792, MAX_SIDE, *(int(MAX_SIDE ** draw.random()) for _ in range(count))):
+    chosen = (1, 2, 16, 48, 327, 2048, 5792, 16_384, 32_767, 32_768, 65_536, 101_000)
+    for side in (*chosen, *(int(MAX_SIDE ** draw.random()) for _ in range(count))):
         extremes = -(-side // MAX_ASPECT_RATIO), MAX_PIXELS // side
         for other in (*extremes, side, side // 2, side * 3 // 4, side // 4 + 1, draw.randint(1, side)):
             with suppress(ValueError):  # Illegal sizes are skipped.
@@ -49,3 +51,11 @@ def test_smolvlm(edge: int, tile: int) -> None:
     for width, height in sizes():
         columns, rows, _ = rule.layout(width, height)
         assert (rows, columns) == processor.get_number_of_image_patches(height, width, {})[1:]
+
+
+def test_the_placeholder_ids_hold_every_legal_size() -> None:
+    assert (505, 101_000) in sizes()
+    for width, height in sizes():
+        image = Image("ab" * DIGEST_BYTES, width, height)
+        (span,) = find_image_spans(TokenIds(image.placeholder_ids(6)))
+        assert span.image == image

@@ -80,6 +80,13 @@ async def test_an_animation_is_measured(decoder: ImageDecoder, kind: str, decode
     assert await decoder.measure(saved(kind, **frames), "", decode=decode) == (40, 30)
 
 
+@pytest.mark.parametrize("size", [(1_280, 20_000), (390, 70_000), (70_000, 390)])
+async def test_a_screenshot_of_a_very_long_page_is_accepted(decoder: ImageDecoder, size: tuple[int, int]) -> None:
+    file = io.BytesIO()
+    PIL.Image.new("1", size).save(file, "PNG")
+    assert await decoder.measure(file.getvalue(), "", decode=True) == size
+
+
 async def test_measuring_decodes_no_pixels(decoder: ImageDecoder) -> None:
     assert await decoder.measure(PNG[:200], "", decode=False) == (40, 30)
 
