@@ -89,7 +89,8 @@ async def test_first_session_from_start_to_ctrl_c(tmp_path: Path, monkeypatch: p
         curl = await run_command(["env", "-u", "http_proxy", "bash", "-c", example[0]], TIMEOUT_S)
         *chunks, last = re.findall("^data: (.*)", curl.stdout, re.MULTILINE)
         assert last == "[DONE]" and any(json.loads(chunk)["choices"][0]["delta"].get("content") for chunk in chunks)
-        assert [model["id"] for model in (await http.get(example["url"] + "/models")).json()["data"]] == ["echo"]
+        listed = (await http.get(example["url"] + "/models")).json()["data"]
+        assert [model["id"] for model in listed] == ["echo", "gpt-6"]
         assert (await http.get(example["url"] + "/models/claude-x")).json()["segue"]["aliases"] == ["claude-*", "gpt-6"]
         assert [len(up.pids(service)) for service in ("catalog", "router", "ingress", "worker")] == [1, 1, 1, 2]
 

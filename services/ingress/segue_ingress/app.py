@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import cache, partial
 from importlib.metadata import version
 
@@ -24,6 +25,10 @@ from segue_ingress.responses.background.handlers import ResponsesContext
 from segue_ingress.responses.routes import ROUTES as RESPONSES_ROUTES
 
 _VERSION = version("segue")
+# OpenAI's and vLLM's routes that ask a model for something other than generated text.
+_OTHER_TASKS = re.compile(
+    r"(/v[12])?/(embeddings|embed|pooling|classify|score|rerank|moderations|audio|images|videos)(/.*)?"
+)
 
 
 def build_app(api: ResponsesContext) -> Starlette:
@@ -84,10 +89,14 @@ async def _readyz(api: ApiContext, _exchange: Exchange) -> JsonResponse:
 async def _unknown_route(api: ApiContext, request: Request, exception: Exception) -> responses.Response:
     """Give Starlette's 404 and 405 responses the OpenAI error format, and log them."""
     assert isinstance(exception, HTTPException)
+    status = exception.status_code
     message = f"{request.method} {request.url.path} is not served here. GET /openapi.json lists the routes."
-    if exception.status_code == 404:
+    if _OTHER_TASKS.fullmatch(request.url.path):
+        status = 400  # A gateway such as LiteLLM takes a 404 for a missing model, and suspends it for all users.
+        message += " Segue only generates text, so use another server for this task."
+    elif status == 404:
         message += " The base URL ends in /v1 for OpenAI's clients, but not for Anthropic's."
-    error = ApiError(exception.status_code, message, code="unknown_url")
+    error = ApiError(status, message, code="unknown_url")
     record = RequestRecord(request_id=new_request_id(), tenant=api.find_tenant(request))
     record.set_error(error)
     if request.url.path != "/metrics":  # Scrapers that expect vLLM look for the metrics on this port.

@@ -45,3 +45,13 @@ async def test_model_is_required_if_several_are_served(folder: Path) -> None:
         harness.catalog.bundles["other"] = harness.catalog.bundles["m"]
         await until(lambda: len(harness.ingress.api.directory.list_models()) == 2, "both models listed")
         assert (await harness.chat(model=None)).json()["error"]["param"] == "model"
+
+
+async def test_another_task_than_generation_is_not_blamed_on_the_url(folder: Path) -> None:
+    async with running(folder, generates([50])) as harness:
+        for path in ("/v1/embeddings", "/v2/rerank", "/score", "/v1/audio/speech", "/v1/images/generations"):
+            response = await harness.http.post(path, json={"model": "m", "input": "hi"})
+            assert response.status_code == 400
+            assert "only generates text" in response.text and "base URL" not in response.text
+        response = await harness.http.post("/chat/completions", json={})
+        assert response.status_code == 404 and "base URL" in response.text

@@ -10,15 +10,19 @@ from segue_ingress.upstream.model_directory import ListedModel
 
 
 async def list_models(api: ApiContext, exchange: Exchange) -> JsonResponse:
-    """List the models that this ingress serves."""
+    """List the models that this ingress serves, and then their aliases that have no `*`."""
     api.authenticate(exchange)
     models = api.directory.list_models()
+    aliases = api.directory.list_aliases()
+    reasons = await api.directory.text_only_reasons(models)
+    objects = {model.name: _model_object(model, reason) for model, reason in zip(models, reasons, strict=True)}
+    data = list(objects.values())
+    data += [objects[name] | {"id": alias, "display_name": alias} for alias, name in aliases.items()]
     pagination = {  # Anthropic's clients expect these fields.
         "has_more": False,
-        "first_id": models[0].name if models else None,
-        "last_id": models[-1].name if models else None,
+        "first_id": data[0]["id"] if data else None,
+        "last_id": data[-1]["id"] if data else None,
     }
-    data = list(map(_model_object, models, await api.directory.text_only_reasons(models)))
     return JsonResponse({"object": "list", "data": data, **pagination})
 
 

@@ -129,7 +129,7 @@ class GenerationBody(OutputFormatFields):
             n=self.n,
             sampling={name: getattr(self, name) for name in SAMPLING_DEFAULTS},
             logit_bias={int(token): max(-100, min(bias, 100)) for token, bias in self.logit_bias.items()},
-            seed=self.seed,
+            seed=None if self.seed == -1 else self.seed,  # As in vLLM and llama.cpp.
             priority=self.priority,
             min_tokens=self.min_tokens,
             thinking_token_budget=None if self.thinking_token_budget < 0 else self.thinking_token_budget,

@@ -169,7 +169,7 @@ class TenantRecords:
         """Read a record. `param` is the request field that named it.
 
         Raises:
-            ApiError: 404 if the tenant has no such response, 413 or 429 for lack of memory, 503 during an outage.
+            ApiError: `not_found` without such a response, 413 or 429 for lack of memory, 503 during an outage.
         """
         stored = await self._get(response_id, param)
         if self.memory:
@@ -211,12 +211,10 @@ def quota_bytes(api: ApiContext, tenant: Tenant) -> int:
 
 
 def not_found(response_id: str, param: str | None = None) -> ApiError:
-    return ApiError(
-        404,
-        f"Response with id '{abbreviate(response_id)}' not found: it was not stored, was deleted or has expired.",
-        param=param,
-        code="previous_response_not_found" if param == "previous_response_id" else "not_found",
-    )
+    message = f"Response with id '{abbreviate(response_id)}' not found: it was not stored, was deleted or has expired."
+    if param == "previous_response_id":  # OpenAI answers 400 here, on which clients send the whole history instead.
+        return ApiError(400, message, param=param, code="previous_response_not_found")
+    return ApiError(404, message, param=param, code="not_found")
 
 
 def encode_record(record: Record, tokens: int) -> bytes | None:

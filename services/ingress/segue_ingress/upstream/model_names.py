@@ -47,6 +47,10 @@ class ModelNames:
                     self.conflicts.add(AliasConflict(alias, model, selected))
         self._prefix_lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
 
+    def exact_aliases(self) -> dict[str, str]:
+        """Return the served name that each alias without a `*` means, sorted by alias."""
+        return {alias: model for alias, model in sorted(self._exact.items()) if alias != model}
+
     def resolve(self, name: str) -> str | None:
         """Return the served name that `name` means, or None."""
         if name in self._exact:

@@ -198,14 +198,17 @@ async def test_stop_string_does_not_wait_for_the_router(folder: Path) -> None:
         await harness.wait_idle()
 
 
-async def test_omitted_seed_is_random(folder: Path) -> None:
+async def test_a_seed_that_is_omitted_or_minus_one_is_random(folder: Path) -> None:
     async with running(folder, generates(HELLO)) as harness:
-        await harness.chat()
-        await harness.chat(seed=-1)
-        await harness.chat()
+        await harness.chat(seed=-2)
+        for _ in range(2):
+            await harness.chat()
+            await harness.chat(seed=-1)
+            await harness.http.post("/v1/responses", json={"input": "hi", "seed": -1})
+        await harness.http.post("/v1/completions", json={"prompt": ["hi", "hi"], "seed": -1})
         seeds = [call.submit.request.sampling.seed for call in harness.router.calls]
-        assert seeds[1] == 2**64 - 1
-        assert len(set(seeds)) == 3
+        assert seeds[0] == 2**64 - 2
+        assert len(set(seeds)) == 9
 
 
 async def test_top_p_zero_does_not_disable_the_filter(folder: Path) -> None:

@@ -42,7 +42,7 @@ async def test_a_child_outlives_its_parent(api: Api) -> None:
     parent = await api.create()
     child = await api.create(previous_response_id=parent["id"])
     await api.sdk.delete(parent["id"])
-    assert (await api.error(404, previous_response_id=parent["id"]))["code"] == "previous_response_not_found"
+    assert (await api.error(400, previous_response_id=parent["id"]))["code"] == "previous_response_not_found"
     assert (await api.http.get(f"/v1/responses/{child['id']}")).json() == child
     await api.create(previous_response_id=child["id"])
     assert api.turns[:4] == 2 * FIRST_TURN
@@ -193,7 +193,7 @@ async def test_long_instructions_do_not_cost_a_short_history(api: Api) -> None:
 async def test_an_unknown_id_is_not_found(api: Api, response_id: str) -> None:
     for method, suffix in (("GET", ""), ("DELETE", ""), ("GET", "/input_items")):
         assert (await api.http.request(method, f"/v1/responses/{response_id}{suffix}")).status_code == 404
-    await api.error(404, previous_response_id=response_id)
+    await api.error(400, previous_response_id=response_id)
 
 
 async def test_an_outage_fails_only_requests_that_need_the_store(api: Api) -> None:

@@ -33,6 +33,7 @@ def test_the_most_specific_claim_wins_in_any_order() -> None:
     for order in permutations(claims.items()):
         names = ModelNames(dict(order))
         assert {name: names.resolve(name) for name in expected} == expected
+        assert names.exact_aliases() == {"claude-haiku-1": "z", "same": "big"}
         assert names.conflicts == {AliasConflict("small", "big", "small"), AliasConflict("same", "small", "big")}
 
 
@@ -60,7 +61,8 @@ async def test_every_route_accepts_an_alias(folder: Path) -> None:
                 assert answer["model"] == reported, path
         assert [call.submit.request.model for call in harness.router.calls] == ["m"] * 4
 
-        (listed,) = (await harness.http.get("/v1/models")).json()["data"]
+        listed, alias = (await harness.http.get("/v1/models")).json()["data"]
+        assert alias == listed | {"id": "old", "display_name": "old"}
         assert (listed["id"], listed["segue"]["aliases"]) == ("m", ["claude-*", "old"])
         assert (await harness.http.get("/v1/models/claude-x")).json() == listed
 
