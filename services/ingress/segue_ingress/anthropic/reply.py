@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator
-from typing import Literal
 
 from pydantic_core import from_json, to_json
 
@@ -108,7 +107,7 @@ class Reply:
     def _delta(self, kind: str, **fields: str) -> Json:
         return {"type": "content_block_delta", "index": len(self._closed_blocks), "delta": {"type": kind, **fields}}
 
-    def _close(self, *, cut_short: bool = False) -> Iterator[Json]:
+    def _close(self, *, retracted: bool = False) -> Iterator[Json]:
         if self._open_block is None:
             return
         block = dict(self._open_block)
@@ -117,7 +116,8 @@ class Reply:
         if block["type"] == "text":
             block["text"] = text
         elif block["type"] == "tool_use":
-            block["input"] = _tool_input(text, cut_short)
+            # An object cannot be left open, so a retracted call's input has null for each key.
+            block["input"] = _tool_input(text + "}" if retracted else text)
         else:
             # Reasoning that is not shown travels in the signature, so that the client can still send it back.
             block["thinking"] = "" if self._omit_thinking else text
@@ -130,7 +130,7 @@ class Reply:
     def _finish(self, result: Finished) -> Iterator[Json]:
         if self._open_block is None and self._max_tokens:  # With `max_tokens` 0, the client expects no content.
             yield from self._open(_EMPTY_TEXT)  # Applications commonly read `content[0].text` without checking.
-        yield from self._close(cut_short=result.finish_reason == "length")
+        yield from self._close(retracted=result.retracted)
 
         reason = self._stop_reason(result)
         stop = {"stop_reason": reason, "stop_sequence": result.stop_reason if reason == "stop_sequence" else None}
@@ -164,27 +164,11 @@ def _usage(prompt: Started | Finished, output_tokens: int = 0, thinking_tokens: 
     }
 
 
-def _tool_input(arguments: str, cut_short: bool) -> Json:
-    """Parse a call's arguments. A part of a value is never returned, because it would look like the whole value.
-
-    Arguments that were cut short lose their last member. Others that are not a JSON object give no members.
-
-    >>> _tool_input('{"mode": "w", "path": "/tmp/re', cut_short=True)
-    {'mode': 'w'}
-    """
-    whole = _parse_object(arguments, allow_partial=False)
-    if whole is not None:
-        return whole
-    if not cut_short:
-        return {}
-    members = _parse_object(arguments, allow_partial="trailing-strings") or {}
-    return dict(list(members.items())[:-1])
-
-
-def _parse_object(text: str, allow_partial: bool | Literal["trailing-strings"]) -> Json | None:
+def _tool_input(arguments: str) -> Json:
+    """Parse a call's arguments. They give no members unless they are a JSON object."""
     try:
         # A number such as 1e999 is parsed as infinity, which a JSON response cannot hold.
-        value = from_json(to_json(from_json(text, allow_partial=allow_partial), inf_nan_mode="null"))
+        value = from_json(to_json(from_json(arguments), inf_nan_mode="null"))
     except ValueError:
-        return None
-    return value if isinstance(value, dict) else None
+        return {}
+    return value if isinstance(value, dict) else {}

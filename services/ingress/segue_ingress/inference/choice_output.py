@@ -134,7 +134,8 @@ class ChoiceOutput:
         stop_token = self.ids[-1] if self._ended_by_token else None
         is_special = stop_token in self._token_bytes.special_ids
         # The model has finished its answer only if it wrote a stop token of its own, and not one of the client's.
-        stopped_by_client = stop_token in request.stop_token_ids and not is_special
+        may_end_turn = is_special and stop_token not in self._marker_texts
+        stopped_by_client = stop_token in request.stop_token_ids and not may_end_turn
         cut_short = stop_token is None or stopped_by_client
         rest = parser.feed(self._detokenizer.finish()) + parser.finish(cut_short=cut_short)
 
@@ -148,11 +149,16 @@ class ChoiceOutput:
         self._record(deltas)
         return deltas
 
+    def abort(self) -> list[Delta]:
+        """Return the deltas that must precede an error, which retract an open tool call. This replaces `finish`."""
+        return [] if self.ended_by_text else self._parser.abort()
+
     def summarize(self, prompt_tokens: int, cached_tokens: int, details: Json) -> Finished:
         """Return the choice's last event, after `finish`. The arguments are attributes of that event."""
         return Finished(
             message=self.message,
             finish_reason=self.finish_reason,
+            retracted=self._parser.call_incomplete and self._stop_strings.matched is None,
             doubtful=self._parser.stopped and self._parser.call_incomplete,
             stop_reason=self.stop_reason,
             token_ids=self.ids,

@@ -62,6 +62,7 @@ class Finished:
     Attributes:
         message: The assistant's content, reasoning and tool calls.
         finish_reason: Why generation ended. A tool call that was cut short gives "length".
+        retracted: Whether the message ends with such a call, whose arguments then end with a retraction.
         doubtful: Whether the parser cut that call short, and not a limit. It does so if it cannot tell where an
             argument ends, so that no client runs a call with the wrong arguments.
         stop_reason: The client's stop string or stop token id that ended it, if any.
@@ -77,6 +78,7 @@ class Finished:
 
     message: Message
     finish_reason: FinishReason
+    retracted: bool = False
     doubtful: bool = False
     stop_reason: str | int | None
     token_ids: Sequence[int]

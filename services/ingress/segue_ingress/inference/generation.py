@@ -197,6 +197,11 @@ class Generation:
             runs = [_ChoiceRun(self, choice, allowance, stream, on_event, on_start) for choice in self.choices]
             try:
                 finished = await self.exchange.run_while_connected(self._run_choices(runs, stream=stream))
+            except Exception:
+                # A client may overlook the error event, and use the output that came before it.
+                for run in runs:
+                    run.emit(run.choice.output.abort())
+                raise
             finally:
                 self._record_usage(response_id, runs)
             record_response(span, finished, self.request.n, stream=stream)

@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import suppress
 
 from pydantic_core import from_json
 
 from segue_ingress.parsing.nesting import DoubtfulCallError
 from segue_ingress.parsing.scanner import Sink
-from segue_ingress.parsing.value_types import Schema, declarations, type_of
+from segue_ingress.parsing.value_types import Schema, declarations, parameter_names, type_of
 
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 # Templates that print a value with Jinja's `string` filter teach the model Python's spelling.
@@ -31,37 +32,87 @@ WRAPPER_KEYS = ("arguments", "parameters", "input")  # Models sometimes nest all
 class Arguments:
     """The JSON object of one call's arguments while it is being written.
 
+    The readers skip a wrapper around an object. If a wrapper's key has another value, only the whole arguments show
+    what it means, so their JSON is held back for `unwrap` or `release`.
+
     Attributes:
-        sink: Receives the JSON.
         schema: The tool's schema, by which values are converted. It is empty if a grammar leaves nothing to correct.
         keys: The keys so far, as an ordered set.
     """
 
     def __init__(self, sink: Sink, schema: Schema) -> None:
-        self.sink = sink
+        self._send = sink
+        self._held: list[str] | None = None
         self.schema = schema
         self.keys: dict[str, None] = {}
+
+    def sink(self, text: str) -> None:
+        """Write more of the JSON."""
+        if self._held is None:
+            self._send(text)
+        else:
+            self._held.append(text)
 
     def add_key(self, key: str) -> None:
         """Record a key, and raise `DoubtfulCallError` if it is repeated, since clients would keep the last value."""
         if key in self.keys:
             raise DoubtfulCallError
+        if self.is_wrapper(key):
+            self._held = []
         self.keys[key] = None
 
     def is_wrapper(self, key: str) -> bool:
-        """Return whether the model has probably put all arguments into an object with this key."""
+        """Return whether the model has probably put all arguments under this key."""
         if key not in WRAPPER_KEYS or self.keys:
             return False
         has_declared_parameters = bool(self.schema.get("properties"))
         return has_declared_parameters and not declarations(key, self.schema)
 
-    def retract(self) -> None:
-        """Make a doubtful call harmless, by repeating every key with the value null.
+    def unwrap(self) -> str | None:
+        """If the complete arguments are only a wrapper, forget them and return the JSON of those that were meant."""
+        if self._held is None or len(self.keys) > 1:
+            return None
+        _, _, wrapped = "".join(self._held).partition(":")
+        meant = _unwrap(wrapped.strip(), self.schema)
+        if meant is not None:
+            self._held = None
+            self.keys.clear()
+        return meant
 
-        The JSON is left open, but some clients repair open JSON. Of a repeated key they keep the last value, so
-        `{"path": "a.py", "path": null` gives them no path. Call this only directly after a complete value.
-        """
-        self.sink("".join(f", {json_string(key)}: null" for key in self.keys))
+    def release(self) -> None:
+        """Send any JSON that is held back, as it is."""
+        if self._held is not None:
+            self._send("".join(self._held))
+            self._held = None
+
+
+def _unwrap(wrapped: str, schema: Schema) -> str | None:
+    r"""Return the arguments that the JSON of a wrapper's value stands for, or None if that is not clear.
+
+    The value may be a string with their JSON, or the value of the tool's only parameter:
+
+    >>> shell = {"properties": {"command": {"type": "string"}}}
+    >>> _unwrap(r'"{\"command\": \"ls\"}"', shell), _unwrap('"ls"', shell)
+    ('{"command": "ls"}', '{"command": "ls"}')
+    """
+    text = wrapped
+    while text.startswith('"') and is_json(text):
+        text = from_json(text).strip()
+    if text.startswith("{"):
+        return text if is_json(text) else None
+
+    names = parameter_names(schema)
+    has_one_parameter = len(names) == 1 and not schema.get("additionalProperties")
+    if has_one_parameter and is_json(wrapped) and text not in ("", "null"):
+        return f"{{{json_string(names[0])}: {wrapped}}}"
+    return None
+
+
+def decode_key(key: str) -> str:
+    """Return the text of a key in JSON, so that an escape cannot hide its repetition."""
+    with suppress(ValueError):
+        return str(from_json(key))
+    return key
 
 
 def is_json(text: str) -> bool:

@@ -21,8 +21,7 @@ A call passes through these states:
   whether it is incomplete, dropped or text.
 - An open call is reported even if the tool is unknown or the arguments are wrong. An agent answers a bad call with an
   error and carries on, whereas it takes text for the final answer.
-- Only a complete call gets the closing brace of its JSON, so no client can run the others. A doubtful call is also
-  retracted, which repeats each of its keys with the value null, in case a client repairs the JSON.
+- Only a complete call gets the closing brace of its JSON, and the listener retracts the others (`retraction`).
 
 Markup in a control token is reliable. Markup in ordinary tokens is forgeable: an argument's value may contain the same
 characters. A block is announced if it begins with the start marker, or with a head that has a control token.
@@ -233,9 +232,7 @@ class CallReader:
         try:
             if not has_no_arguments:
                 reader = JsonReader(scanner, self._format, stops)
-                complete = yield from reader.copy_arguments(call, under_grammar=self._under_grammar)
-                if not complete:
-                    self._end_truncated_call()
+                yield from self._copy_arguments(reader, call)
             while (yield from scanner.accept(("}",))):  # Surplus braces are dropped.
                 pass
             # Text that follows within the message is the rest of a value, or of a quotation around the call.
@@ -243,8 +240,7 @@ class CallReader:
             if has_more and not (yield from scanner.at(*stops, scanner.pattern("<|end|>"))):
                 raise DoubtfulCallError
         except DoubtfulCallError:
-            call.retract()
-            self._report_end(complete=False)
+            self._retract_call()
             raise
         self._complete_call()
 
@@ -488,11 +484,20 @@ class CallReader:
                 self._report_start()
             return call_ends
 
-        call = self._report_start()
-        complete = yield from reader.copy_arguments(call, under_grammar=self._under_grammar)
-        if not complete:  # Otherwise the call stays open until its end is confirmed.
-            self._end_truncated_call()
+        yield from self._copy_arguments(reader, self._report_start())
         return True
+
+    def _copy_arguments(self, reader: JsonReader | TaggedReader, call: Arguments) -> Reading[None]:
+        """Copy the open call's arguments. Unless they are truncated, the call stays open until its end is confirmed."""
+        if not (yield from reader.copy_arguments(call, under_grammar=self._under_grammar)):
+            self._retract_call()
+        elif not self._under_grammar:
+            yield from self._unwrap_arguments(call)
+
+    def _unwrap_arguments(self, call: Arguments) -> Reading[None]:
+        meant = call.unwrap()
+        if meant is not None:
+            yield from self._copy_buffered(meant, call)
 
     def _read_tail(self) -> Reading[None]:
         """Consume the rest of a call's markup, including surplus closing brackets before it."""
@@ -503,7 +508,7 @@ class CallReader:
         has_tail = yield from scanner.accept(self._tail)
         # If a limit ends the text here, this apparent end of the call may be a part of the last value.
         if has_tail and self._has_forgeable_tags and (yield from scanner.accept_cut()):
-            self._end_truncated_call()
+            self._retract_call()
         self._calls_end = scanner.position
 
     def _at_block_end(self) -> Reading[bool]:
@@ -567,7 +572,9 @@ class CallReader:
             # Without a marker, an object that has only a name is more likely an answer than a call.
             if buffered_arguments is None and not is_announced:
                 raise _NotACallError
-            yield from self._report_buffered(buffered_arguments or "{}")
+            call = self._report_start()
+            yield from self._copy_buffered(buffered_arguments or "{}", call)
+            yield from self._unwrap_arguments(call)
         self._repair_position = None
         yield from self._read_tail()
 
@@ -585,9 +592,8 @@ class CallReader:
         yield from self._expect(("null",))
         return "{}"
 
-    def _report_buffered(self, text: str) -> Reading[None]:
-        """Report a call whose arguments were buffered, with the same checks as for any others."""
-        call = self._report_start()
+    def _copy_buffered(self, text: str, call: Arguments) -> Reading[None]:
+        """Copy arguments that were buffered, with the same checks as for any others."""
         scanner = Scanner(self._scanner.sentinels)
         scanner.feed(text.strip() or "{}")
         scanner.close(cut_short=False)
@@ -643,21 +649,16 @@ class CallReader:
             raise DoubtfulCallError  # The model has evaded the grammar, so the arguments may violate the schema.
         return self._open_call
 
-    def _end_truncated_call(self) -> None:
-        """End the open call, if there is one, without closing its JSON."""
-        if self._open_call is not None:
-            self._report_end(complete=False)
-
     def _complete_call(self) -> None:
         """Close the JSON of the open call, if there is one."""
         if self._open_call is not None:
+            self._open_call.release()
             self._listener.arguments("}")
             self._report_end(complete=True)
 
     def _retract_call(self) -> None:
         """End the open call, if there is one, so that no client can run it."""
         if self._open_call is not None:
-            self._open_call.retract()
             self._report_end(complete=False)
 
     def _report_end(self, *, complete: bool) -> None:

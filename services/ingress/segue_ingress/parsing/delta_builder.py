@@ -18,6 +18,7 @@ from typing import NamedTuple
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.parsing.arguments import is_json
 from segue_ingress.parsing.deltas import Delta, ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.parsing.retraction import retraction
 from segue_ingress.parsing.sentinels import Sentinels
 
 
@@ -116,6 +117,10 @@ class DeltaBuilder:
             if complete:
                 raise SurplusCallError
             self._send_call_so_far()  # It was truncated, and might still have differed.
+            self._possible_originals = []
+        if not complete:
+            tool = self._plan.tools.get(self._name)
+            self.arguments(retraction("".join(self._arguments), tool.schema if tool else {}))
         self._calls.append(_FinishedCall(self._name, "".join(self._arguments)))
         self._name = None
         self.call_incomplete = not complete

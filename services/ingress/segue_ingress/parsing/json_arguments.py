@@ -31,7 +31,6 @@ import json
 import re
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 
 from pydantic_core import from_json
 
@@ -40,6 +39,7 @@ from segue_ingress.parsing.arguments import (
     CLOSING_BRACKETS,
     WRAPPER_KEYS,
     Arguments,
+    decode_key,
     json_escape,
     json_string,
     non_string_json,
@@ -150,7 +150,6 @@ class JsonReader:
         after_value = False  # Whether the previous iteration read a scalar or a closing bracket.
         types = ANY_TYPE  # The types that the schema allows for the next value.
         # A comma between parameters, with the whitespace after it, is not written until the next key has been checked.
-        # If that key is a repetition, the output then ends with a value, as `Arguments.retract` requires.
         held_comma = ""
         while True:
             space: list[str] = []
@@ -160,7 +159,6 @@ class JsonReader:
 
             # The JSON ends with the text, at the call's markup, or at its own closing bracket.
             if not character:
-                sink(held_comma)
                 return False
             is_raw = yield from scanner.at(self._raw_quote)
             if not is_raw and (yield from scanner.at(*self._stops)):
@@ -212,7 +210,7 @@ class JsonReader:
             )
             text = "".join(pieces)
             if at_key:
-                key = _decode_key(text)
+                key = decode_key(text)
                 arguments.add_key(key)
                 sink(held_comma + text)
                 types = parameter_types(key, arguments.schema)
@@ -234,8 +232,7 @@ class JsonReader:
             return
 
         text = scanner.sentinels.decode((yield from scanner.take(unquoted)))
-        if not scanner.unread:  # The text ends here, so quotes would make a truncated word look complete.
-            sink(text)
+        if not scanner.unread:  # The text ends here, so the word may be truncated, and is dropped.
             return
         word = text.rstrip()
         trailing_space = text[len(word) :]
@@ -301,6 +298,9 @@ class JsonReader:
         if length is None:
             return "\\\\"
         digits = (yield from scanner.look(_HEX_DIGITS, 1))[:length]
+        if len(digits) < length and scanner.unread == kind + digits:  # The text ends within the escape.
+            scanner.advance(len(scanner.unread))
+            return ""
         if len(digits) != length or int(digits, 16) > sys.maxunicode:
             return "\\\\"
         scanner.advance(1 + length)
@@ -314,13 +314,6 @@ def _unquoted_regex(closer: str, *, at_key: bool) -> re.Pattern[str]:
     if at_key:
         return _BARE_KEY
     return _BARE_VALUE_IN_PARENTHESES if closer == ")" else _BARE_VALUE
-
-
-def _decode_key(key: str) -> str:
-    """Return the text of a key in JSON, so that an escape cannot hide its repetition."""
-    with suppress(ValueError):
-        return str(from_json(key))
-    return key
 
 
 def _convert_scalar(text: str, types: frozenset[str]) -> str:

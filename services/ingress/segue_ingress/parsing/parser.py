@@ -23,7 +23,7 @@ thinks, says a word, and calls a tool in the Hermes format:
     [ToolCallArguments(index=0, text='}')]
 
 The closing brace comes last, once the text after the call has shown that the call really ended there. A call that is
-truncated, or doubtful because its end is ambiguous, never gets that brace, so no client can parse and run it.
+truncated, or doubtful because its end is ambiguous, gets a `retraction` instead of that brace.
 
 An answer has one of three structures:
 
@@ -121,6 +121,11 @@ class OutputParser:
         """End the text and return the deltas that were held back. `cut_short` says that the model did not end it."""
         self._scanner.close(cut_short=cut_short)
         return self.feed("")
+
+    def abort(self) -> list[Delta]:
+        """End an answer that has failed, and return the deltas that retract its open call, if it has one."""
+        self._output.end_call(complete=False)
+        return self._output.pop_deltas()
 
     def expect_reasoning_end(self) -> None:
         """Let the next end marker close the reasoning even inside a code fence, because a thinking budget forces it."""

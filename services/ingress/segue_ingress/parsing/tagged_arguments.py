@@ -196,8 +196,7 @@ class TaggedReader:
         elif is_json:
             is_certain = is_certain and value.is_blank  # Text after the JSON must not be lost silently.
         else:
-            # Text is complete if markup follows it. An ambiguous value is closed even if the text has ended,
-            # because `Arguments.retract` can follow only a closed value.
+            # Text is complete if markup follows it. An ambiguous value is doubtful even if the text has ended.
             complete = bool(scanner.unread) or not is_certain
         if not is_json:
             text_value.end(complete=complete)

@@ -23,6 +23,7 @@ ANY_TYPE = frozenset({"string", "number", "boolean", "null", "array", "object"})
 
 # The parser looks types up on the event loop, so no lookup may grow with the schema. References may also form a cycle.
 _MAX_SUBSCHEMAS = 64
+_MAX_PARAMETER_NAMES = 64
 _MAX_REFERENCE_CHARACTERS = 256
 _MAX_TYPE_NAME_CHARACTERS = len("integer")
 _INDEX = re.compile("[0-9]{1,9}")
@@ -40,6 +41,13 @@ def declarations(name: str, parameters: Schema) -> list[object]:
     """Return the schemas that declare a parameter, including those behind references and combinators."""
     listings = (node.get("properties") for node in alternatives(parameters, parameters))
     return [listing[name] for listing in listings if isinstance(listing, Mapping) and name in listing]
+
+
+def parameter_names(parameters: Schema) -> list[str]:
+    """Return the names of the declared parameters, up to `_MAX_PARAMETER_NAMES`."""
+    listings = (node.get("properties") for node in alternatives(parameters, parameters))
+    names = (name for listing in listings if isinstance(listing, Mapping) for name in listing)
+    return list(dict.fromkeys(islice(names, _MAX_PARAMETER_NAMES)))
 
 
 def parameter_types(name: str, parameters: Schema) -> frozenset[str]:
@@ -67,7 +75,7 @@ def alternatives(schema: object, root: Schema) -> Iterator[Schema]:
     for node in islice(nodes, _MAX_SUBSCHEMAS):
         if isinstance(node, Mapping):
             yield node
-            for keyword in node.keys() & {"anyOf", "oneOf", "allOf"}:
+            for keyword in sorted(node.keys() & {"anyOf", "oneOf", "allOf"}):
                 nodes += _bounded_list(node[keyword])
             reference = node.get("$ref")
             if isinstance(reference, str) and len(reference) <= _MAX_REFERENCE_CHARACTERS:

@@ -16,7 +16,8 @@ This is a content event of a message:
 Only one item is open at a time. A response that is not streamed is built in the same way, and its events are dropped.
 
 A tool call is one of two kinds of item. A `function_call` has JSON arguments. A `custom_tool_call` has free text as its
-`input`, which the model writes as the arguments `{"input": "..."}` and which is unwrapped here.
+`input`, which the model writes as the arguments `{"input": "..."}` and which is unwrapped here. Free text cannot be
+retracted, so such a call is held back until it is complete, and is left out otherwise.
 
 Many clients show only a summary of reasoning. If the request asks for a summary, the item gets the whole reasoning as
 its summary. Only the summary's events are sent then, because a client that reads both kinds would show the text twice.
@@ -36,11 +37,10 @@ from itertools import count
 from segue_ingress.errors import ApiError
 from segue_ingress.inference.events import Event, Finished, Json, KeepAlive, Logprob, Started
 from segue_ingress.inference.packed_reasoning import pack_reasoning
-from segue_ingress.parsing.arguments import is_json
 from segue_ingress.parsing.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
 from segue_ingress.responses.items import output_text
 from segue_ingress.responses.records import output_item_id
-from segue_ingress.responses.tools import CallTarget, CustomInputStream, custom_input
+from segue_ingress.responses.tools import CallTarget, custom_input
 
 DONE = "[DONE]"
 """Open Responses ends every stream with it, and OpenAI's SDKs accept it."""
@@ -114,13 +114,11 @@ class _OpenItem:
         announced: The item without its content, as `response.output_item.added` has sent it.
         pieces: Its text or its arguments so far.
         logprobs: The log probabilities of a message's tokens, if requested.
-        custom_input: Extracts the free text of a custom tool's call from its arguments.
     """
 
     announced: Json
     pieces: list[str] = field(default_factory=list)
     logprobs: list[Json] = field(default_factory=list)
-    custom_input: CustomInputStream = field(default_factory=CustomInputStream)
 
     @property
     def type(self) -> str:
@@ -151,6 +149,9 @@ class ResponseBuilder:
         self._started = False
         self._output: list[Json] = []  # The closed items.
         self._item: _OpenItem | None = None
+        # The call of a custom tool that is being generated. The item before it stays open, for `_keep_alive`.
+        self._held_call: ToolCallStart | None = None
+        self._held_arguments: list[str] = []
         self._logprobs = logprobs
         self._consumed_logprobs = 0  # How many of them were sent with earlier deltas, or skipped.
 
@@ -167,18 +168,20 @@ class ResponseBuilder:
         expects_answer = self._style.has_output and not cancelled
         cut_short = expects_answer and finished.finish_reason == "length"
         status = "incomplete" if cut_short or cancelled else "completed"
-        if expects_answer and self._item is None:  # An empty answer is still a turn of the conversation.
+        omits_call = finished.retracted and self._held_call is not None
+        if omits_call:
+            yield from self._close_item("completed")
+        else:
+            yield from self._release_held_call()
+        is_empty = self._item is None and not self._output
+        if expects_answer and is_empty:  # An empty answer is still a turn of the conversation.
             yield from self._ensure_text_item("message", role="assistant")
         yield from self._close_item(status)
 
-        # The last call is doubtful if the parser could not tell where its arguments end. No client must run it, so the
-        # parser has left its JSON unfinished, and the finish reason is "length".
-        if finished.doubtful and self._output[-1]["type"] == "custom_tool_call":
-            # Unfinished free text would look valid, so the text is removed.
-            self._output[-1]["input"] = ""
-        elif finished.doubtful and cut_short:
-            # It is a function call. Codex would end its run at an incomplete response. In a completed response, it
-            # reports the invalid arguments to the model, which can then try again.
+        # Codex, which sets no limit, ends its run at an incomplete response. In a completed one, it reports a retracted
+        # function call to the model, which can then try again.
+        may_be_clients_limit = self.response.get("max_output_tokens") is not None and not finished.doubtful
+        if cut_short and finished.retracted and not omits_call and not may_be_clients_limit:
             cut_short = False
             status = "completed"
 
@@ -208,6 +211,8 @@ class ResponseBuilder:
         return [event, self.final_event()]
 
     def _translate(self, event: Event) -> Iterator[Json]:
+        if self._held_call and isinstance(event, TextDelta | ReasoningDelta | ToolCallStart):
+            yield from self._release_held_call()  # It is complete, because nothing follows a retracted call.
         match event:
             case Started() | KeepAlive() if not self._started:
                 self._started = True
@@ -226,6 +231,12 @@ class ResponseBuilder:
             case ReasoningDelta():
                 yield from self._ensure_text_item("reasoning", summary=[])
                 yield from self._append(event.text)
+            case ToolCallStart() if self._target(event).custom:
+                self._held_call = event
+                self._held_arguments = []
+            case ToolCallArguments() if self._held_call:
+                self._held_arguments.append(event.text)
+                self._consumed_logprobs = len(self._logprobs)
             case ToolCallStart():
                 yield from self._open_call(event)
             case ToolCallArguments():
@@ -248,9 +259,23 @@ class ResponseBuilder:
             assert self._item is not None
             yield self._item_event("content_part.added", part=self._item.part())
 
-    def _open_call(self, call: ToolCallStart) -> Iterator[Json]:
+    def _target(self, call: ToolCallStart) -> CallTarget:
         # An unknown tool is a function, whose call the client can refuse.
-        target = self._style.targets.get(call.name) or CallTarget(call.name)
+        return self._style.targets.get(call.name) or CallTarget(call.name)
+
+    def _release_held_call(self) -> Iterator[Json]:
+        """Open the item of the held call, if there is one, and send its whole input."""
+        if self._held_call is None:
+            return
+        yield from self._open_call(self._held_call)
+        self._held_call = None
+        assert self._item is not None
+        text = custom_input("".join(self._held_arguments))
+        self._item.pieces.append(text)
+        yield self._delta(text)
+
+    def _open_call(self, call: ToolCallStart) -> Iterator[Json]:
+        target = self._target(call)
         fields = {"call_id": call.id, "name": target.name}
         if target.namespace:
             fields["namespace"] = target.namespace
@@ -275,10 +300,6 @@ class ResponseBuilder:
             logprobs = [_logprob(token) | {"top_logprobs": [_logprob(top) for top in token.top]} for token in tokens]
             item.logprobs += logprobs
             yield self._delta(text, logprobs)
-        elif item.type == "custom_tool_call":
-            unwrapped = item.custom_input.feed(text)
-            if unwrapped:
-                yield self._delta(unwrapped)
         else:
             yield self._delta(text)
 
@@ -312,25 +333,13 @@ class ResponseBuilder:
         done = item.announced | {"status": status}
         arguments = "".join(item.pieces)
         done["arguments"] = arguments
-        # Codex runs every call that is reported as done, whatever its status. Truncated JSON fails there, but a call
-        # without arguments would run, so it appears only in the final response.
-        if status == "incomplete" and not arguments.strip():
-            return done
         yield self._item_event("function_call_arguments.done", name=done["name"], arguments=arguments)
         yield self._done_event(done)
         return done
 
     def _close_custom_call(self, item: _OpenItem, status: str) -> Generator[Json, None, Json]:
         done = item.announced | {"status": status}
-        arguments = "".join(item.pieces)
-        streamed = item.custom_input.text
-        if status == "incomplete" and not is_json(arguments):
-            done["input"] = streamed
-            return done  # Codex would run the truncated text, so this call too appears only in the final response.
-
-        done["input"] = custom_input(arguments)
-        if done["input"] != streamed and done["input"].startswith(streamed):
-            yield self._delta(done["input"].removeprefix(streamed))  # Arguments of an unusual shape were not streamed.
+        done["input"] = "".join(item.pieces)
         yield self._item_event("custom_tool_call_input.done", input=done["input"])
         yield self._done_event(done)
         return done

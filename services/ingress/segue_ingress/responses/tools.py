@@ -12,7 +12,6 @@ response repeats its request's tools.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
@@ -34,16 +33,6 @@ _CUSTOM_PARAMETERS = {
     "required": ["input"],
     "additionalProperties": False,
 }
-_INPUT_OPENING = re.compile(r'\s*\{\s*"input"\s*:\s*"')
-# Whole characters of a JSON string. The repetition is not possessive, because before Python 3.11.5 that would also
-# match part of an escape.
-_STRING_CHARACTERS = re.compile(
-    r'(?:[^"\\]+'  # Plain text,
-    r'|\\["\\/bfnrt]'  # or a short escape,
-    r"|\\u(?i:(?!d[89a-f])[0-9a-f]{4}"  # or a \u escape that is not a surrogate,
-    r"|d[89ab][0-9a-f]{2}\\(?-i:u)d[c-f][0-9a-f]{2}))+"  # or a surrogate pair.
-)
-_MAX_PENDING_CHARACTERS = 64  # This is enough for an unfinished escape or `_INPUT_OPENING`.
 _REQUIRED_KEYS: dict[str, Json] = {
     "function": {"description": None, "parameters": None},
     "namespace": {"description": ""},
@@ -209,43 +198,3 @@ def custom_input(arguments: str) -> str:
         return arguments
     text = next(iter(parsed.values())) if len(parsed) == 1 else parsed.get("input")
     return text if isinstance(text, str) else arguments
-
-
-class CustomInputStream:
-    """Unwrap a custom tool's input while its arguments arrive. Arguments of another shape give no text.
-
-    >>> stream = CustomInputStream()
-    >>> [stream.feed(piece) for piece in ('{"inp', 'ut": "ls', ' -l"}')]
-    ['', 'ls', ' -l']
-    """
-
-    def __init__(self) -> None:
-        self._pieces: list[str] = []
-        self._pending = ""  # The end of the arguments so far that could not be decoded yet.
-        self._in_string = False  # Whether the opening `{"input": "` has been read.
-
-    @property
-    def text(self) -> str:
-        """Everything that `feed` has returned."""
-        return "".join(self._pieces)
-
-    def feed(self, arguments: str) -> str:
-        """Take more of the arguments, and return the input that they add."""
-        text = self._pending + arguments
-        if not self._in_string:
-            opening = _INPUT_OPENING.match(text)
-            if opening:
-                text = text[opening.end() :]
-                self._in_string = True
-
-        piece = ""
-        characters = _STRING_CHARACTERS.match(text) if self._in_string else None
-        if characters:
-            text = text[characters.end() :]
-            piece = json.loads(f'"{characters[0]}"', strict=False)
-            self._pieces.append(piece)
-
-        # The rest is either a short unfinished escape or opening, or can never match, such as the closing quote.
-        # Cutting it loses nothing in the first case, and keeps it from growing in the second.
-        self._pending = text[:_MAX_PENDING_CHARACTERS]
-        return piece

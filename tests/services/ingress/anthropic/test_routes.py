@@ -139,12 +139,12 @@ async def test_tool_calls_sent_back_extend_the_same_tokens(folder: Path, stream:
         assert last_prompt(harness).startswith(processed)
 
 
-async def test_a_forced_call_that_is_cut_short_keeps_its_complete_members(folder: Path, stream: bool) -> None:
+async def test_a_forced_call_that_is_cut_short_has_no_values(folder: Path, stream: bool) -> None:
     async with running(folder, answers(CALL)) as harness:
         limit = len(encode(CALL.partition(" text")[0]))
         message = await create(harness, stream, tools=[TOOL], tool_choice={"type": "any"}, max_tokens=limit)
         assert harness.router.calls[0].submit.request.sampling.grammar
-    assert (message["stop_reason"], message["content"][0]["input"]) == ("max_tokens", {"a": 1})
+    assert (message["stop_reason"], message["content"][0]["input"]) == ("max_tokens", {"a": None, "b": None})
 
 
 async def test_both_names_of_the_output_format_give_one_grammar(folder: Path) -> None:

@@ -6,15 +6,16 @@ import json
 from collections.abc import AsyncIterator
 from typing import Any
 
+import grpc
 import pytest
 from openai.lib.streaming.chat import ChatCompletionStreamState
 from openai.types.chat import ChatCompletionChunk
 
 from tests.services.ingress.anthropic.test_routes import create as create_message
 from tests.services.ingress.responses.support import TEMPLATE, Api, accumulate_response, spelt_out, tool_call
-from tests.services.ingress.support.fakes import generates
+from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import parse_events, running
-from tests.services.ingress.support.models import byte_level, write_folder
+from tests.services.ingress.support.models import END, byte_level, write_folder
 
 Json = dict[str, Any]
 
@@ -24,7 +25,13 @@ MESSAGES_TOOLS = [{"name": "write", "input_schema": SCHEMA}]
 RESPONSES_TOOLS = [{"type": "function", "name": "write", "parameters": SCHEMA}, {"type": "custom", "name": "patch"}]
 WRITE = tool_call("write", path="a.py", mode=644, lines=["one", "two"], text="long text")
 MALFORMED = '<tool_call>\n{"name": "write", "arguments": {"path": "a.py", "text": "a "b" c"}}\n</tool_call>'
-CUTS = ['"arguments":', '"mode": 64', '"one", ', '"long']
+# The keys that have begun at each place where `WRITE` is cut.
+CUTS = {
+    '"arguments":': [],
+    '"mode": 64': ["path", "mode"],
+    '"one", ': ["path", "mode", "lines"],
+    '"long': ["path", "mode", "lines", "text"],
+}
 
 streamed_or_not = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
 
@@ -91,16 +98,25 @@ async def test_calls_follow_each_other_and_text_follows_them(api: Api, stream: b
 @pytest.mark.matrix
 @streamed_or_not
 @pytest.mark.parametrize("end", CUTS)
-async def test_a_cut_call_is_reported_as_such(api: Api, stream: bool, end: str) -> None:
+async def test_a_cut_call_is_retracted_and_can_be_sent_back(api: Api, stream: bool, end: str) -> None:
     api.reply_with(WRITE)
     limit = tokens_through(WRITE, end)
 
     choice = await chat_choice(api, stream, max_tokens=limit)
     (call,) = choice["message"]["tool_calls"]
-    assert choice["finish_reason"] == "length" and call["function"]["arguments"] in WRITE[:limit]
+    assert choice["finish_reason"] == "length"
+    assert json.loads(call["function"]["arguments"] + "}") == dict.fromkeys(CUTS[end])
+    question = {"role": "user", "content": "hi"}
+    result = {"role": "tool", "tool_call_id": call["id"], "content": "refused"}
+    await chat_choice(api, stream, messages=[question, choice["message"], result])
 
     message = await create_message(api.harness, stream, tools=MESSAGES_TOOLS, max_tokens=limit)
     assert (message["stop_reason"], message["content"][-1]["type"]) == ("max_tokens", "tool_use")
+    (block,) = message["content"]
+    assert block["input"] == dict.fromkeys(CUTS[end])
+    results = [{"type": "tool_result", "tool_use_id": block["id"], "content": "refused"}]
+    history = [question, {"role": "assistant", "content": [block]}, {"role": "user", "content": results}]
+    await create_message(api.harness, stream, tools=MESSAGES_TOOLS, messages=history)
 
     response = await create_response(api, stream, max_output_tokens=limit)
     (item,) = response["output"]
@@ -108,20 +124,37 @@ async def test_a_cut_call_is_reported_as_such(api: Api, stream: bool, end: str) 
     await continue_response(api, response)
 
 
-@pytest.mark.parametrize(("end", "members"), list(zip(CUTS, range(4), strict=True)))
-async def test_the_input_of_a_cut_message_has_only_whole_values(api: Api, end: str, members: int) -> None:
-    api.reply_with(WRITE)
-    message = await create_message(
-        api.harness, stream=False, tools=MESSAGES_TOOLS, max_tokens=tokens_through(WRITE, end)
-    )
-    whole = [("path", "a.py"), ("mode", 644), ("lines", ["one", "two"])]
-    assert message["content"][-1]["input"] == dict(whole[:members])
+@pytest.mark.parametrize("status", [grpc.StatusCode.INTERNAL, grpc.StatusCode.DEADLINE_EXCEEDED])
+@pytest.mark.parametrize("path", ["chat/completions", "messages", "responses"])
+async def test_a_call_is_retracted_before_a_streams_error(api: Api, path: str, status: grpc.StatusCode) -> None:
+    async def fails(call: RouterCall) -> None:
+        call.tokens(spelt_out(WRITE.partition(".py")[0]), 0)
+        call.fail(status, "it failed")
+
+    api.harness.router.script = fails
+    messages = [{"role": "user", "content": "hi"}]
+    bodies: dict[str, Json] = {
+        "chat/completions": {"messages": messages, "tools": CHAT_TOOLS},
+        "messages": {"messages": messages, "tools": MESSAGES_TOOLS, "max_tokens": 200},
+        "responses": {"input": messages, "tools": RESPONSES_TOOLS},
+    }
+    response = await api.http.post(f"/v1/{path}", json=bodies[path] | {"model": "m", "stream": True})
+    assert response.text.index(json.dumps('", "path": null')) < response.text.index('"error":{')
 
 
 @streamed_or_not
 async def test_a_call_in_which_the_model_stops_is_not_blamed_on_the_context(api: Api, stream: bool) -> None:
     api.reply_with(WRITE.partition(" text")[0])
     assert (await create_message(api.harness, stream, tools=MESSAGES_TOOLS))["stop_reason"] == "max_tokens"
+
+
+@pytest.mark.parametrize("ending", [[END], []], ids=["end of turn", "the server's limit"])
+async def test_a_response_without_a_limit_of_its_own_completes_despite_a_cut_call(api: Api, ending: list[int]) -> None:
+    api.harness.router.script = generates(spelt_out(WRITE.partition(".py")[0]) + ending)
+    response = await create_response(api, stream=True)
+    (item,) = response["output"]
+    assert (response["status"], item["status"]) == ("completed", "incomplete")
+    assert item["arguments"] == '{"path": "a", "path": null'
 
 
 async def test_malformed_arguments_reach_the_client_and_can_be_sent_back(api: Api) -> None:
@@ -139,26 +172,23 @@ async def test_a_custom_input_with_an_unescaped_quote_is_not_shortened(api: Api)
     assert "now" in (await create_response(api, stream=True))["output"][0]["input"]
 
 
-async def test_a_custom_tools_input_streams(api: Api) -> None:
+async def test_a_custom_tools_input_is_sent_whole(api: Api) -> None:
     patch = '*** Begin Patch\n+print("é🙂")\n*** End Patch'
     api.reply_with(tool_call("patch", input=patch))
     events = await api.stream(tools=RESPONSES_TOOLS)
     deltas = [event["delta"] for event in events if event["type"] == "response.custom_tool_call_input.delta"]
-    assert len(deltas) > 2 and "".join(deltas) == accumulate_response(events).output[0].input == patch
+    assert len(deltas) == 1 and "".join(deltas) == accumulate_response(events).output[0].input == patch
 
 
-@pytest.mark.parametrize(
-    ("text", "end", "expected"),
-    [
-        (WRITE, '"arguments":', {"arguments": ""}),
-        (tool_call("patch", input="rm -r /tmp/x"), '"inp', {"input": ""}),
-        (tool_call("patch", input="rm -r /tmp/x"), "-r /", {"input": "rm -r /"}),
-    ],
-)
-async def test_a_cut_call_that_a_client_could_run_is_never_done(api: Api, text: str, end: str, expected: Json) -> None:
-    api.reply_with(text)
-    events = await api.stream(tools=RESPONSES_TOOLS, max_output_tokens=tokens_through(text, end))
-    assert not [event for event in events if event["type"].endswith(".done")]
-    (item,) = events[-1]["response"]["output"]
-    assert item == item | expected | {"status": "incomplete"}
-    await continue_response(api, events[-1]["response"])
+@pytest.mark.parametrize("end", ['"inp', "-r /"])
+async def test_a_cut_call_of_a_custom_tool_is_left_out(api: Api, end: str) -> None:
+    whole = tool_call("patch", input="ls")
+    cut = tool_call("patch", input="rm -r /tmp/x")
+    api.reply_with(whole + cut)
+    limit = len(spelt_out(whole)) + tokens_through(cut, end)
+    events = await api.stream(tools=RESPONSES_TOOLS, max_output_tokens=limit)
+    assert {event.get("output_index") for event in events} == {None, 0}
+    for response in (events[-1]["response"], await create_response(api, stream=False, max_output_tokens=limit)):
+        (item,) = response["output"]
+        assert (response["status"], item["status"], item["input"]) == ("incomplete", "completed", "ls")
+        await continue_response(api, response)

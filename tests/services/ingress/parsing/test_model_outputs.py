@@ -75,7 +75,7 @@ async def test_a_call_that_the_model_abandons_is_reported_as_cut_short(tmp_path:
     async with answering(tmp_path, "qwen3_coder", "<tool_call>\n<function=f>\n<parameter=s>\nhalf a") as harness:
         (choice,) = (await harness.chat(tools=TOOLS)).json()["choices"]
     assert choice["finish_reason"] == "length"
-    assert choice["message"]["tool_calls"][0]["function"] == {"name": "f", "arguments": '{"s": "half a'}
+    assert choice["message"]["tool_calls"][0]["function"] == {"name": "f", "arguments": '{"s": "half a", "s": null'}
 
 
 CALL = "<tool_call>\n<function=f>\n<parameter=s>\n%s\n</parameter>\n</function>\n</tool_call>"
@@ -90,17 +90,17 @@ async def test_no_api_returns_a_doubtful_call_that_a_client_could_run(tmp_path: 
     (call,), (item,), (block,) = choice["message"]["tool_calls"], response["output"], message["content"]
     assert call["function"]["arguments"] == item["arguments"] == '{"s": "a", "s": null'
     assert (choice["finish_reason"], item["status"], response["status"]) == ("length", "incomplete", "completed")
-    assert (block["input"], message["stop_reason"]) == ({}, "max_tokens")
+    assert (block["input"], message["stop_reason"]) == ({"s": None}, "max_tokens")
 
 
-async def test_a_doubtful_call_of_a_custom_tool_has_no_input(tmp_path: Path) -> None:
+async def test_a_doubtful_call_of_a_custom_tool_is_left_out(tmp_path: Path) -> None:
     output = CALL.replace("=s>", "=input>") % "a\n</parameter>\n<parameter=input>\nb"
     body = {"model": "m", "input": "hi", "store": False, "tools": [{"type": "custom", "name": "f"}]}
     async with answering(tmp_path, "qwen3_coder", output) as harness:
         response = (await harness.http.post("/v1/responses", json=body)).json()
         stream = (await harness.http.post("/v1/responses", json=body | {"stream": True})).text
-    assert (response["status"], response["output"][0]["input"]) == ("incomplete", "")
-    assert "custom_tool_call_input.delta" in stream and ".done" not in stream
+    assert (response["status"], [item["type"] for item in response["output"]]) == ("incomplete", ["message"])
+    assert "response.incomplete" in stream and "custom_tool_call" not in stream
 
 
 async def test_the_next_prompt_keeps_plain_tokens_apart_from_control_tokens(tmp_path: Path) -> None:
@@ -124,6 +124,15 @@ async def test_a_stop_token_of_the_client_does_not_end_the_models_turn(tmp_path:
     async with answering(tmp_path, "qwen3_coder", f"~~~\n{CALL % 'x'}\n`") as harness:
         (choice,) = (await harness.chat(tools=TOOLS, stop_token_ids=[backtick])).json()["choices"]
     assert (choice["stop_reason"], choice["message"].get("tool_calls")) == (backtick, None)
+
+
+async def test_a_stop_token_of_the_client_that_is_special_markup_cuts_a_call(tmp_path: Path) -> None:
+    family = FAMILIES["mistral"]
+    marker = family.tokenizer().token_to_id("[ARGS]")
+    assert family.tokenizer().get_added_tokens_decoder()[marker].special
+    async with answering(tmp_path, "mistral", '[TOOL_CALLS]f[ARGS]{"s": "x"}') as harness:
+        (choice,) = (await harness.chat(tools=TOOLS, stop_token_ids=[marker])).json()["choices"]
+    assert (choice["stop_reason"], choice["message"].get("tool_calls")) == (marker, None)
 
 
 async def test_a_continued_answer_stays_in_its_code_fence(tmp_path: Path) -> None:

@@ -176,7 +176,8 @@ class Transcript:
         return list(self._finish(output))
 
     def fail(self, error: ApiError) -> list[Json]:
-        return self._builder.error_events(error)
+        retraction = [event for delta in self.output.abort() for event in self._builder.feed(delta)]
+        return retraction + self._builder.error_events(error)
 
     def _start(self) -> list[Json]:
         """Return the event `response.in_progress` on the first call, and no events afterwards."""

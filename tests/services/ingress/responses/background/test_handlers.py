@@ -6,13 +6,14 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import grpc
 import httpx2
 import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
 from segue_ingress.responses import records
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, running_cluster, text_of
-from tests.services.ingress.responses.support import spelt_out
+from tests.services.ingress.responses.support import WEATHER, spelt_out, tool_call
 from tests.services.ingress.support.models import END
 from tests.support.polling import until
 
@@ -45,6 +46,20 @@ async def test_cancelling_stops_the_router_and_keeps_the_output(api: BackgroundA
     last = (await stream.read())[-1]
     assert (last["type"], last["response"]) == ("response.incomplete", response)
     assert await api.events(stream.id) == stream.events and await api.cancel(stream.id) == response
+
+
+@pytest.mark.parametrize("status", ["cancelled", "failed"])
+async def test_a_response_that_ends_within_a_call_retracts_it(api: BackgroundApi, status: str) -> None:
+    stream, call = await api.start_stalled("", tools=[WEATHER])
+    call.tokens(spelt_out(tool_call("weather", city="Paris").partition("ris")[0]), index=0)
+    await stream.read('{"city": "Pa')
+    if status == "cancelled":
+        await api.cancel(stream.id)
+    else:
+        call.fail(grpc.StatusCode.INVALID_ARGUMENT, "the grammar is too complex")
+    assert (await stream.read())[-1]["response"]["status"] == status
+    assert stream.text == '{"city": "Pa", "city": null'
+    assert await api.events(stream.id) == stream.events
 
 
 async def test_a_response_that_is_cancelled_before_it_has_loaded_reaches_no_router(api: BackgroundApi) -> None:
