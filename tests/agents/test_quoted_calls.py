@@ -115,6 +115,20 @@ async def test_a_doubtful_call_does_not_run_and_the_agent_carries_on(
     assert not (tmp_path / "marker").exists() and not (tmp_path / "later").exists()
 
 
+@each_agent
+async def test_a_cut_call_does_not_run_and_the_agent_recovers(
+    cluster: ScriptedCluster, agent: Agent, tmp_path: Path
+) -> None:
+    call = command(agent, "touch marker.txt")
+    cut = Step([TASK], QWEN.say(call.partition(".txt")[0]))
+    head = call.splitlines()[1]  # Only a prompt with the call in its history has this.
+    again = Step([head], QWEN.say(call))
+    output, steps = await run_task(cluster, agent, tmp_path, cut, again, Step(["marker.txt"], QWEN.say(DONE)))
+    assert DONE in output
+    assert steps == 1 + CALL_AND_ANSWER
+    assert (tmp_path / "marker.txt").exists() and not (tmp_path / "marker").exists()
+
+
 SCHEMA = {
     "type": "object",
     "properties": {"note": {"type": "string"}, "colour": {"enum": ["red"]}},

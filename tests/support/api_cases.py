@@ -33,7 +33,7 @@ async def check_case(deployment: Deployment, name: str, page_size: int) -> None:
     context = f"{case['why']}\n{response.text}"
     assert response.status_code == case["status"], context
     if response.headers["content-type"].startswith("text/event-stream"):
-        *events, last = (event.removeprefix("data: ") for event in response.text.strip().split("\n\n"))
+        *events, last = (event.partition("data: ")[2] for event in response.text.strip().split("\n\n"))
         assert last == "[DONE]", context
         result = [json.loads(event) for event in events]
     else:
