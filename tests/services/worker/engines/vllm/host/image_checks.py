@@ -12,7 +12,7 @@ import PIL.Image
 from safetensors.numpy import save_file
 
 from segue.image_rules import FAMILIES
-from segue.images import MAX_SIDE, Image
+from segue.images import Image
 from segue.token_ids import TokenIds
 from segue_worker.engines.vllm.host.internals.versions import VERSION
 from segue_worker.engines.vllm.host.protocol import VLLM_CPU_VERSION, Start, Submit
@@ -49,7 +49,7 @@ class OldVersionTest(unittest.TestCase):
 class ImagesTest(unittest.TestCase):
     def test_the_real_processors_agree_on_extreme_sizes_and_make_few_pixels(self) -> None:
         models = [(folder.name,) for folder in MODELS.iterdir()]
-        sizes = ((1, 1), (3, 3), (200, 1), (1, 200), (3, 600), (600, 3), (1920, 30), (MAX_SIDE, 82), (4096, 4096))
+        sizes = ((1, 1), (3, 3), (200, 1), (1, 200), (3, 600), (600, 3), (1920, 30), (330, 66_000), (4096, 4096))
         for arguments in (*models, ("gemma4", "--mm-processor-kwargs.max_soft_tokens=70")):
             images = load(*arguments)
             for size in sizes:
