@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import os
 import signal
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -258,13 +259,16 @@ async def test_losing_a_real_server_fails_no_request_and_makes_no_suspect(
         async def on_delta(_stream: RecordedStream) -> None:
             has_begun.set()
 
-        fields = {"max_tokens": 3_000, "ignore_eos": True}
+        fields = {"max_tokens": 500, "ignore_eos": True}
         long_answer = tasks.create_task(
             record_stream(front.deployment, random_prompt(40, next(_SEEDS)), fields, on_delta)
         )
         await has_begun.wait()
         await withhold(front.deployment, second.name, resume=True)
-        servers[0].child.kill(fault)
+        if fault is signal.SIGTERM:  # Kubernetes sends this only to the main process.
+            os.kill(servers[0].child.pid, fault)
+        else:
+            servers[0].child.kill(fault)
         await first.child.wait_crashed()
         servers[0].child.kill()
 

@@ -42,6 +42,7 @@ from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.grammar import Grammar, allows, only_token, unpack, validate_grammar
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import (
+    AbortedError,
     CompletionEvent,
     Json,
     ServerError,
@@ -320,8 +321,8 @@ class Answer:
                 else:
                     self._emit(event)
 
-        if final is None or not received:
-            raise ServerError("the vLLM server's stream ended without an answer")
+        if final is None or not received:  # vLLM 0.32 gives no finish reason if it aborts before the first token.
+            raise AbortedError("the vLLM server's stream ended without an answer")
         self._emit(final)
 
         # A request for a single token ends with "length" too, but the answer goes on.

@@ -82,10 +82,13 @@ async def test_an_exit_after_error_500_is_a_crash(driver: Driver, server: Script
     assert driver.running_at_failure == [run.assignment]
 
 
-async def test_an_orderly_shutdown_is_no_crash(driver: Driver, server: ScriptedServer, exits) -> None:
+@pytest.mark.parametrize("reason", ["abort", None])
+async def test_an_orderly_shutdown_is_no_crash(
+    driver: Driver, server: ScriptedServer, exits, reason: str | None
+) -> None:
     await in_prefill(driver, server)
     aborted, call = await in_prefill(driver, server)
-    call.finish(reason="abort")
+    call.finish(reason=reason)
     await ending(driver, aborted)
     server.health = DEAD_ENGINE
     await until(lambda: exits)
