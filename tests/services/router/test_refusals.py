@@ -61,10 +61,12 @@ async def test_a_stream_waits_for_a_full_worker_after_each_other_has_refused_it_
         assert [len(worker.jobs) for worker in refusing] == [1] * len(refusing)
 
 
-async def test_a_stream_that_every_worker_refuses_ends_with_the_reason() -> None:
-    async with running(MANUAL, refuse, refuse) as harness:
+async def test_a_stream_that_every_worker_refuses_ends_with_the_reason_once_no_other_is_registered() -> None:
+    async with running(MANUAL, refuse, refuse, config={"coverage_check_ms": 20.0}) as harness:
         stream = await begin_on_first_worker(harness)
         await harness.worker.kill()
+        await until(lambda: harness.router.machine.uncovered, "the stream waits for its first worker")
+        await harness.catalog.remove(harness.worker.name)
         end = await stream.end()
         assert isinstance(end, ErrorDelivery) and end.code is StatusCode.INVALID_ARGUMENT
         assert "logit_bias is not supported" in end.message

@@ -338,6 +338,7 @@ class ResponseBuilder:
         return done
 
     def _close_custom_call(self, item: _OpenItem, status: str) -> Generator[Json, None, Json]:
+        """Report a custom call as done, which lets clients run it. A retracted one never gets an item."""
         done = item.announced | {"status": status}
         done["input"] = "".join(item.pieces)
         yield self._item_event("custom_tool_call_input.done", input=done["input"])

@@ -1205,7 +1205,20 @@ class RouterMachine:
             self._cancel_handover(handover, "the stream's worker responds again")
         for handover in self._handovers.queued_too_long(self._now):
             self._cancel_handover(handover, "no worker has capacity")
+        for process in leaving.stalled:
+            self._leave_stalled_worker(process)
         self._may_begin_handover = True
+
+    def _leave_stalled_worker(self, process: Process) -> None:
+        """Retry a worker's requests elsewhere, including those without a token.
+
+        Each request moves only once, because its own prompt may be what keeps a server too busy to respond.
+        """
+        for state in self._requests_on(process):
+            # Retrying an earlier request of this list may have ended this one, if it is a prefetch.
+            if not state.moves.left_unresponsive_worker and self._try_transition(state, Trigger.WORKER_LOST):
+                state.moves.left_unresponsive_worker = True
+                self._retry(state, retries.WORKER_STALLED, Outcome.WORKER_LOST, "its engine is silent", cancel=True)
 
     def _begin_handovers(self) -> None:
         """Begin a few handovers. The next report of leaving workers, or the end of a handover, begins more."""

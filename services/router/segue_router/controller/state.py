@@ -309,7 +309,7 @@ class HandoverHistory:
     prepared_worker: str = ""
     broken_prefetches: int = 0  # Prefetches that failed or lost their worker, which they may have crashed.
     has_switched: bool = False  # Whether any handover has succeeded.
-    left_unresponsive_worker: bool = False  # Whether one of those moved it off an unresponsive worker.
+    left_unresponsive_worker: bool = False  # Whether it has left such a worker, with or without a handover.
 
 
 @dataclass(slots=True)

@@ -57,7 +57,7 @@ class DiscoveryConfig:
 
     @property
     def engine_expiry_ms(self) -> float:
-        """Like `expiry_ms`, for the silence of a remote server. It is shorter, because the worker notices that late."""
+        """The silence of a remote server after which its requests move. Its worker reports a silence a little late."""
         return 0.75 * self.expiry_ms
 
 

@@ -87,7 +87,7 @@ class Coverage:
             avoid: Workers that recently failed the request. They rank last.
             same_weights: The variants that may continue the stream in place of `pinned`.
         """
-        if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_WORKER:
+        if plan.obstacle is None or plan.obstacle.kind not in (ObstacleKind.NO_WORKER, ObstacleKind.INVALID):
             return plan
 
         policy = self._policy()
@@ -99,6 +99,11 @@ class Coverage:
             if fingerprint in endpoint.models and request.suits_tokenizer(endpoint.tokenizer)
             if endpoint.worker not in request.refused_by
         ]
+        if plan.obstacle.kind is ObstacleKind.INVALID:
+            # No live worker can continue the stream, but one that is starting or briefly cut off still may.
+            suitable = [each for each in suitable if self._fleet.view(each.endpoint.worker) is None]
+            if not suitable:
+                return plan
 
         if policy.no_coverage is NoCoverage.DIRECT:
             ranked = self._direct_candidates(request, suitable, pinned, avoid)

@@ -17,7 +17,7 @@ heartbeat has named the process at its other end. `WorkerRegistry` does no I/O. 
   responsive again.
 - A process is lost when it sends nothing for `expiry_ms` (it expires), reports a crash, or loses its last tunnel, or
   when a newer epoch appears. That yields `WorkerRemoved` for routing, and `WorkerUnavailable` for its requests.
-- A process whose heartbeats report a silent engine becomes unresponsive and expires in the same way.
+- A process whose heartbeats report a silent engine is unresponsive too. It is not lost, as its engine may only be busy.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Loss(Enum):
 
     ENGINE = "engine"  # It reported that its engine had died or hung.
     PROCESS = "process"  # Its last tunnel broke, or a newer epoch replaced it.
-    SILENCE = "silence"  # Neither a heartbeat nor any other frame arrived in time, or its engine was silent.
+    SILENCE = "silence"  # Neither a heartbeat nor any other frame arrived in time.
     RETIRED = "retired"  # Its last tunnel was closed gracefully, for example after a drain.
 
 
@@ -80,12 +80,14 @@ class HeartbeatAccepted:
         reset: Discard the worker's known device prefixes first.
         apply_resident: Apply the heartbeat's changes to the device's prefixes. False while a snapshot is outstanding.
         unresponsive: The worker's engine has been silent for `unresponsive_ms`.
+        stalled: It has been silent for `engine_expiry_ms`.
     """
 
     heartbeat: Heartbeat
     reset: bool
     apply_resident: bool
     unresponsive: bool = False
+    stalled: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,16 +150,6 @@ class WorkerRecord:
         self.is_lost = False
         self.heartbeat = heartbeat
 
-    def expire(self) -> list[DiscoveryEffect]:
-        """Report this process as lost to silence, once. Its tunnels stay, so that a later heartbeat can revive it."""
-        if self.is_lost:
-            return []
-        effects: list[DiscoveryEffect] = [WorkerRemoved(self.worker, self.epoch), self.loss_effect(Loss.SILENCE)]
-        self.is_lost = True
-        self.awaiting_snapshot = True
-        self.heartbeat = None
-        return effects
-
     def loss_effect(self, loss: Loss) -> WorkerUnavailable:
         """Return the effect that reports this process as lost."""
         was_draining = self.heartbeat is not None and self.heartbeat.draining
@@ -200,7 +192,7 @@ class WorkerRegistry:
         return tuple(self._workers[name] for name in sorted(self._workers))
 
     def unresponsive(self, now_ms: float) -> set[str]:
-        """Return the workers that have been silent for `unresponsive_ms`, but have not expired yet."""
+        """Return the workers that have been silent for `unresponsive_ms`, or whose engines have, and are not lost."""
         return {name for name, record in self._workers.items() if self._is_unresponsive(record, now_ms)}
 
     # --- Events ---
@@ -280,8 +272,6 @@ class WorkerRegistry:
         if record.elected is None:
             # The record is new. The worker sends here because the tunnel was elected under an older epoch.
             record.elected = tunnel
-        if heartbeat.engine_silence_ms >= self.config.engine_expiry_ms:
-            return effects + record.expire()
 
         # A heartbeat also has the changes of the `repeats` heartbeats before it, which were lost with a tunnel. For
         # example, heartbeat 12 with 2 repeats covers 10 to 12, so it leaves no gap after heartbeat 9.
@@ -297,16 +287,14 @@ class WorkerRegistry:
                 effects.append(AskFullReport(record.elected))
 
         record.accept(heartbeat, now_ms)
-        reset = heartbeat.snapshot or has_gap
-        effects.append(
-            HeartbeatAccepted(
-                heartbeat,
-                reset,
-                apply_resident=not record.awaiting_snapshot,
-                unresponsive=self._is_unresponsive(record, now_ms),
-            )
+        accepted = HeartbeatAccepted(
+            heartbeat,
+            reset=heartbeat.snapshot or has_gap,
+            apply_resident=not record.awaiting_snapshot,
+            unresponsive=self._is_unresponsive(record, now_ms),
+            stalled=heartbeat.engine_silence_ms >= self.config.engine_expiry_ms,
         )
-        return effects
+        return [*effects, accepted]
 
     def crash_reported(self, tunnel: int, report: CrashReport) -> list[DiscoveryEffect]:
         """Remove the process at the other end of `tunnel`. It may report on several tunnels, but is removed once."""
@@ -333,8 +321,12 @@ class WorkerRegistry:
         effects: list[DiscoveryEffect] = []
         for name in sorted(self._workers):
             record = self._workers[name]
-            if record.silence_ms(now_ms) >= self.config.expiry_ms:
-                effects += record.expire()
+            if not record.is_lost and record.silence_ms(now_ms) >= self.config.expiry_ms:
+                # Keep the tunnels, so that the worker can recover by sending heartbeats again.
+                effects += [WorkerRemoved(name, record.epoch), record.loss_effect(Loss.SILENCE)]
+                record.is_lost = True
+                record.awaiting_snapshot = True
+                record.heartbeat = None
         return effects
 
     # --- Helpers ---

@@ -219,7 +219,7 @@ class WorkerMonitor:
         serves_new_model = not self._served.issuperset(_served_models(heartbeat))
         if view.draining or serves_new_model:
             self._replan_if_served_models_changed()
-        if heartbeat.draining or view.unlisted:
+        if heartbeat.draining or view.unlisted or view.unresponsive:
             self._report_leaving_workers()
 
         if self._machine.waiting:  # Requests are queued at this router.
@@ -233,7 +233,8 @@ class WorkerMonitor:
         before = self._leaving
         self._leaving = self.fleet.leaving()
         for worker, epoch in sorted(set(self._leaving.unresponsive).difference(before.unresponsive)):
-            log.info("worker unresponsive", worker=worker, epoch=epoch)
+            engine_silence_ms = self.fleet.views()[worker].heartbeat.engine_silence_ms
+            log.info("worker unresponsive", worker=worker, epoch=epoch, engine_silence_ms=engine_silence_ms)
         # Each report replaces the previous one, so an empty report is needed once, when the last such worker is gone.
         if self._leaving.processes or before.processes:
             self._feed(self._leaving)

@@ -42,23 +42,6 @@ def test_the_first_election_is_the_only_request_for_a_snapshot() -> None:
     ]
 
 
-def test_a_worker_with_a_silent_engine_is_unresponsive_then_lost_without_blame_and_returns() -> None:
-    registry = WorkerRegistry()
-    registry.tunnel_opened(tunnel=1, worker="w", now_ms=0, epoch=1)
-
-    def report(sequence: int, silence_ms: int) -> list[object]:
-        return registry.heartbeat_received(1, heartbeat(sequence, engine_silence_ms=silence_ms), now_ms=0)
-
-    assert not report(1, silence_ms=1_000)[-1].unresponsive
-    assert registry.unresponsive(now_ms=0) == set()
-    assert report(2, silence_ms=1_250)[-1].unresponsive
-    assert registry.unresponsive(now_ms=0) == {"w"}
-    assert report(3, silence_ms=3_750) == [WorkerRemoved("w", epoch=1), WorkerUnavailable("w", 1, Loss.SILENCE)]
-    assert report(4, silence_ms=4_000) == []
-    assert type_names(report(5, silence_ms=0)) == ["AskFullReport", "HeartbeatAccepted"]
-    assert registry.unresponsive(now_ms=0) == set()
-
-
 def test_a_crash_report_counts_once_and_removes_the_process_for_good() -> None:
     registry = WorkerRegistry()
     for tunnel in (1, 2):

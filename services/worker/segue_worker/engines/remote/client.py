@@ -26,7 +26,7 @@ Connection = httpx2.AsyncClient
 
 _CONNECT_TIMEOUT_S = 10.0
 _RECONNECT_FOR_S = 2.0  # After this, a router tries another worker, or this one again.
-_RECONNECT_INTERVAL_S = 0.2
+_RECONNECT_INTERVAL_S = 0.5
 _GET_TIMEOUT_S = 5.0
 _MAX_EVENT_BYTES = 128 << 20  # The first event repeats the prompt, and may have all its logprobs.
 _MAX_MESSAGE_CHARS = 300
@@ -37,7 +37,7 @@ _UNKNOWN_RANK = re.compile(r"data_parallel_rank \d+ is out of range \[0, (\d+)\)
 
 
 class Client:
-    """A client that opens a new connection for each request. Only the worker's lanes limit their number.
+    """A client that opens a new connection for each completion. Only the worker's lanes limit their number.
 
     There is no connection pool, for three reasons. Closing a stream's connection is how vLLM's API aborts a request.
     Reusing an idle connection races with the server's keep-alive timeout. And a pool would scan all its connections
@@ -152,7 +152,10 @@ async def _send(connection: Connection, method: str, path: str, **options: Any) 
 
 
 async def _open_stream(connection: Connection, body: Json, headers: Mapping[str, str]) -> httpx2.Response:
-    """Send a completion request until a response begins, for up to `_RECONNECT_FOR_S`."""
+    """Send a completion request until a response begins, for up to `_RECONNECT_FOR_S`.
+
+    A connection that closes without a response counts as refused, because that is how a TCP proxy passes a refusal on.
+    """
     request = connection.build_request("POST", "/v1/completions", json=body, headers=headers)
     deadline = time.monotonic() + _RECONNECT_FOR_S
     while True:

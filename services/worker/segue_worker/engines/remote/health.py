@@ -30,7 +30,7 @@ _INTERVAL_S = 0.5
 _RETRY_S = 0.1
 _ATTEMPTS = 3
 _MAX_SILENCE_S = 8.0
-"""vLLM takes longer than this to start, so a worker never uses a restarted server without probing it again."""
+"""vLLM takes longer than this to start, so a server's restart also restarts its worker, which probes it again."""
 _MAX_JOB_DELAY_S = 2.0
 _SHUTDOWN_S = 10.0  # How long an aborted request counts as a sign of a shutdown.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from contextlib import aclosing, suppress
 from unittest.mock import AsyncMock
 
 import pytest
@@ -14,6 +15,7 @@ from segue.supervision import handle_crashes
 from segue_worker.engines.base import JobStarted
 from segue_worker.engines.remote import client, health
 from segue_worker.engines.remote.completions import ServerError
+from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import Driver, Run, prompt
 from tests.services.worker.engines.remote.jobs import ending, start
 from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer
@@ -137,3 +139,23 @@ async def test_a_server_that_sends_tokens_is_not_down_although_checks_and_stream
     failing.fail()
     await until(lambda: checks.call_count > 10 or exits)
     assert not exits
+
+
+async def test_checks_keep_their_connection_while_new_ones_are_refused() -> None:
+    checks = 0
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal checks
+        listener.close()
+        with suppress(ConnectionError):
+            async for line in reader:
+                if line == b"\r\n":
+                    checks += 1
+                    writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        writer.close()
+
+    listener = await asyncio.start_server(serve, "127.0.0.1", 0)
+    settings = WorkerSettings(engine="remote", engine_url=f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}")
+    async with aclosing(health.HealthMonitor(client.Client(settings), lambda: None)) as monitor:
+        monitor.start()
+        await until(lambda: checks >= 3)
