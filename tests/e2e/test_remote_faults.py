@@ -250,31 +250,28 @@ async def test_losing_a_real_server_fails_no_request_and_makes_no_suspect(
         vllm_servers(VLLM_032_V1, folder, 2, "--max-num-seqs=64", "--shutdown-timeout=5", sink=print_log) as servers,
         in_front_of(folder, [server.url for server in servers], router_settings={}) as front,
         steady_arrivals(front, max_tokens=100) as traffic,
-        asyncio.TaskGroup() as tasks,
     ):
-        first, second = front.deployment.cluster.workers.values()
-        await withhold(front.deployment, second.name)
-        has_begun = asyncio.Event()
+        workers = front.deployment.cluster.workers
 
-        async def on_delta(_stream: RecordedStream) -> None:
-            has_begun.set()
+        async def lose_its_server(stream: RecordedStream) -> None:
+            if stream.deltas != 1:
+                return
+            held = await front.deployment.held_resources()
+            name = next(line for line in held if stream.request_id in line).partition(":")[0]
+            server = servers[list(workers).index(name)].child
+            if fault is signal.SIGTERM:  # Kubernetes sends this only to the main process.
+                os.kill(server.pid, fault)
+            else:
+                server.kill(fault)
+            await workers[name].child.wait_crashed()
+            server.kill()
 
         fields = {"max_tokens": 500, "ignore_eos": True}
-        long_answer = tasks.create_task(
-            record_stream(front.deployment, random_prompt(40, next(_SEEDS)), fields, on_delta)
-        )
-        await has_begun.wait()
-        await withhold(front.deployment, second.name, resume=True)
-        if fault is signal.SIGTERM:  # Kubernetes sends this only to the main process.
-            os.kill(servers[0].child.pid, fault)
-        else:
-            servers[0].child.kill(fault)
-        await first.child.wait_crashed()
-        servers[0].child.kill()
+        long_answer = await record_stream(front.deployment, random_prompt(40, next(_SEEDS)), fields, lose_its_server)
 
-    long_answer.result().assert_complete()
+    long_answer.assert_complete()
     if fault is not signal.SIGTERM:  # A fast server finishes the answer before it stops.
-        assert long_answer.result().served["workers"] == [first.name, second.name]
+        assert set(long_answer.served["workers"]) == set(workers)
     print(f"{fault.name}: {len(traffic.streams)} requests, longest wait {traffic.longest_wait_s:.1f} s")
 
 
