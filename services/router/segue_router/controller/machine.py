@@ -1205,11 +1205,11 @@ class RouterMachine:
             self._cancel_handover(handover, "the stream's worker responds again")
         for handover in self._handovers.queued_too_long(self._now):
             self._cancel_handover(handover, "no worker has capacity")
-        for process in leaving.stalled:
-            self._leave_stalled_worker(process)
+        for process in leaving.engine_expired:
+            self._leave_expired_engine(process)
         self._may_begin_handover = True
 
-    def _leave_stalled_worker(self, process: Process) -> None:
+    def _leave_expired_engine(self, process: Process) -> None:
         """Retry a worker's requests elsewhere, including those without a token.
 
         Each request moves only once, because its own prompt may be what keeps a server too busy to respond.
@@ -1218,7 +1218,7 @@ class RouterMachine:
             # Retrying an earlier request of this list may have ended this one, if it is a prefetch.
             if not state.moves.left_unresponsive_worker and self._try_transition(state, Trigger.WORKER_LOST):
                 state.moves.left_unresponsive_worker = True
-                self._retry(state, retries.WORKER_STALLED, Outcome.WORKER_LOST, "its engine is silent", cancel=True)
+                self._retry(state, retries.ENGINE_EXPIRED, Outcome.WORKER_LOST, "its engine is silent", cancel=True)
 
     def _begin_handovers(self) -> None:
         """Begin a few handovers. The next report of leaving workers, or the end of a handover, begins more."""

@@ -50,7 +50,7 @@ WORKER_FULL = replace(WORKER_FAILED, counts_as_failure=False, out_of_capacity=Tr
 """The worker has no capacity, or did not answer the offer in time."""
 SUCCESSOR_REFUSED = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=False)
 """The worker refuses a stream that has run before. `Failures.refusals` limits these attempts to one for each worker."""
-WORKER_STALLED = RetryRule(next_offer=NextOffer.NEW_PLAN, counts_as_failure=False)
+ENGINE_EXPIRED = RetryRule(next_offer=NextOffer.NEW_PLAN, counts_as_failure=False)
 """The worker's engine is silent. It may only be busy, so this is no failure."""
 PROMPT_MAY_CRASH = replace(WORKER_FAILED, next_offer=NextOffer.NEW_PLAN)
 """The worker is lost, and the prompt may be the cause. A new plan applies the rules of `quarantine`."""

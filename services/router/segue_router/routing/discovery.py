@@ -80,14 +80,14 @@ class HeartbeatAccepted:
         reset: Discard the worker's known device prefixes first.
         apply_resident: Apply the heartbeat's changes to the device's prefixes. False while a snapshot is outstanding.
         unresponsive: The worker's engine has been silent for `unresponsive_ms`.
-        stalled: It has been silent for `engine_expiry_ms`.
+        engine_expired: It has been silent for `engine_expiry_ms`.
     """
 
     heartbeat: Heartbeat
     reset: bool
     apply_resident: bool
     unresponsive: bool = False
-    stalled: bool = False
+    engine_expired: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,7 +292,7 @@ class WorkerRegistry:
             reset=heartbeat.snapshot or has_gap,
             apply_resident=not record.awaiting_snapshot,
             unresponsive=self._is_unresponsive(record, now_ms),
-            stalled=heartbeat.engine_silence_ms >= self.config.engine_expiry_ms,
+            engine_expired=heartbeat.engine_silence_ms >= self.config.engine_expiry_ms,
         )
         return [*effects, accepted]
 

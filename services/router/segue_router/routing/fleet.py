@@ -106,7 +106,7 @@ class WorkerView:
         withheld: This router's tunnels to it take no new requests, for example because an operator has drained it.
         unlisted: It has been missing from the endpoint map for longer than the tunnel pool's grace period.
         unresponsive: It has missed a heartbeat or its engine is silent, and it may be lost.
-        stalled: Its engine has been silent for so long that its requests should not wait for a handover.
+        engine_expired: Its engine has been silent for so long that its requests should not wait for a handover.
         assumed_loads: This router's recent assignments, in the order of their offers.
         assignments: All of this router's running assignments. Each maps to the worker's `first_step_ms` at the time of
             its offer, with which calibration later compares the measured time.
@@ -128,7 +128,7 @@ class WorkerView:
     withheld: bool = False
     unlisted: bool = False
     unresponsive: bool = False
-    stalled: bool = False
+    engine_expired: bool = False
     assumed_loads: dict[AssignmentId, AssumedLoad] = field(default_factory=dict)
     assignments: dict[AssignmentId, float] = field(default_factory=dict)
     preempting_offers: dict[str, PreemptingOffer] = field(default_factory=dict)
@@ -177,7 +177,7 @@ class LeavingWorkers:
     draining: tuple[Process, ...] = ()
     unresponsive: tuple[Process, ...] = ()
     staying_workers: int = 0  # The number of workers that take requests.
-    stalled: tuple[Process, ...] = ()  # The stalled ones among `unresponsive` whose variant has a staying worker.
+    engine_expired: tuple[Process, ...] = ()  # A part of `unresponsive`, limited to variants with a staying worker.
 
     @property
     def processes(self) -> tuple[Process, ...]:
@@ -241,12 +241,12 @@ class Fleet:
         draining = [view for view in views if view.heartbeat.draining or view.unlisted]
         staying = [view for view in views if self.takes_requests(view)]
         served = {fingerprint for view in staying for fingerprint in view.heartbeat.models}
-        stalled = [view for view in views if view.stalled and served.intersection(view.heartbeat.models)]
+        expired = [view for view in views if view.engine_expired and served.intersection(view.heartbeat.models)]
         return LeavingWorkers(
             draining=tuple((view.worker, view.heartbeat.epoch) for view in draining),
             unresponsive=tuple((view.worker, view.heartbeat.epoch) for view in views if view.unresponsive),
             staying_workers=len(staying),
-            stalled=tuple((view.worker, view.heartbeat.epoch) for view in stalled),
+            engine_expired=tuple((view.worker, view.heartbeat.epoch) for view in expired),
         )
 
     def workers_that_may_preempt(self, request: GenerationRequest, now_ms: float) -> set[str]:
@@ -300,7 +300,7 @@ class Fleet:
 
         view.heartbeat = heartbeat
         view.unresponsive = accepted.unresponsive
-        view.stalled = accepted.unresponsive and accepted.stalled
+        view.engine_expired = accepted.unresponsive and accepted.engine_expired
         view.costs.update(heartbeat)
         view.set_load(heartbeat.load, now_ms)
         if readiness_changed:  # The number of ready workers limits how many may be suspended.

@@ -17,7 +17,7 @@ Timeouts use `listening_ms`, which stops while this router is stalled. The fleet
 The monitor also sets three flags on the fleet's view of a worker:
 
     withheld       No tunnel to the worker accepts new requests. `view.draining` is then true as well.
-    expired        The worker has left the endpoint map, and the pool's grace period for it is over. Its streams are
+    unlisted       The worker has left the endpoint map, and the pool's grace period for it is over. Its streams are
                    handed over as if it were draining.
     unresponsive   The worker has missed a heartbeat or its engine is silent, but it does not count as lost yet.
 """
@@ -53,7 +53,7 @@ from segue_router.routing.discovery import (
     WorkerRemoved,
     WorkerUnavailable,
 )
-from segue_router.routing.fleet import Fleet, LeavingWorkers
+from segue_router.routing.fleet import Fleet, LeavingWorkers, WorkerView
 from segue_router.tunnel_pool.core.model import WorkerTarget
 from segue_router.tunnel_pool.pool import TunnelPool
 from segue_router.workers.heartbeat_order import HeartbeatOrder
@@ -208,6 +208,7 @@ class WorkerMonitor:
         """Update the fleet, and wake the requests that wait for capacity."""
         heartbeat = accepted.heartbeat
         self._reported_lost_epochs.pop(heartbeat.worker, None)
+        engine_silence_changed = _changes_engine_silence(accepted, self.fleet.view(heartbeat.worker))
         self.fleet.observe(accepted, now_ms())
         self.fleet.withhold(heartbeat.worker, withheld=not pool.can_bind(WorkerTarget(heartbeat.worker)))
         if not heartbeat.draining:
@@ -219,7 +220,7 @@ class WorkerMonitor:
         serves_new_model = not self._served.issuperset(_served_models(heartbeat))
         if view.draining or serves_new_model:
             self._replan_if_served_models_changed()
-        if heartbeat.draining or view.unlisted or view.unresponsive:
+        if heartbeat.draining or view.unlisted or engine_silence_changed:
             self._report_leaving_workers()
 
         if self._machine.waiting:  # Requests are queued at this router.
@@ -282,6 +283,13 @@ class WorkerMonitor:
             asyncio.get_running_loop().call_later(_CONTROL_RETRY_S, self._send_control, tunnel_id, message)
         except TunnelClosedError:
             return
+
+
+def _changes_engine_silence(accepted: HeartbeatAccepted, before: WorkerView | None) -> bool:
+    """Return whether a heartbeat is the first to show that its worker's engine is silent, or that it has expired."""
+    if not accepted.unresponsive:
+        return False
+    return before is None or not before.unresponsive or before.engine_expired != accepted.engine_expired
 
 
 def _served_models(heartbeat: Heartbeat) -> list[tuple[str, str]]:
