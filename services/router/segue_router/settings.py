@@ -44,7 +44,7 @@ class RouterSettings(ServiceSettings):
     catalog: Addresses = Field(description="HOST:PORT of the catalog, or of several, separated by commas")
 
     max_queue_wait_s: Annotated[float, QUEUEING] = Field(
-        15.0, ge=0, le=86_400, description="Predicted queue wait above which a new request gets 429 at once"
+        15.0, ge=0, le=86_400, description="Predicted or real queue wait at which a new request gets 429"
     )
     max_queue_size: Annotated[int, QUEUEING] = Field(
         1_024, ge=0, description="Maximum requests ahead of a new one in the router's fair queue"

@@ -87,6 +87,8 @@ def generate(seed: int) -> Schedule:
         schedule = _add_handovers(rng, schedule)
     if rng.random() < 0.25:
         schedule = _add_crashes(rng, schedule)
+    if rng.random() < 0.1:  # The default limit is too long for any request of a schedule to be shed.
+        schedule = replace(schedule, settings=replace(schedule.settings, max_queue_wait_ms=300.0))
     return schedule
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from segue_worker.controller.effects import Reply
 from tests.simulator.checks.invariants import Invariant
-from tests.simulator.core.schedule import RequestSpec, Schedule, Settings, WorkerSpec
+from tests.simulator.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from tests.simulator.world import World
 
 CAPACITY = 1_024  # Tokens of KV cache per worker.
@@ -148,3 +148,21 @@ def test_interactive_requests_do_not_wait_for_their_tenants_background_work(rout
     assert {call.outcome for call in world.cluster.ingress.calls.values()} == {"completed"}
     waits_ms = sorted(world.env.accepted_at_ms[spec.name] - spec.at_ms for spec in interactive)
     assert waits_ms[1] < ANSWER_MS and waits_ms[2] < 2.5 * ANSWER_MS, waits_ms  # The worker holds two of them.
+
+
+@pytest.mark.parametrize(("routers", "max_overtaking_ms"), [(1, 100), (2, STARVED_MS + 100)])
+def test_new_requests_stop_overtaking_a_stream_that_has_lost_its_worker(routers: int, max_overtaking_ms: int) -> None:
+    crash_ms = 3_000
+    stream = replace(large("stream", at_ms=START_MS - 100, tenant="t0", tokens=900), max_new_tokens=32)
+    others = small(tenants=1, routers=routers, gap_ms=120, until_ms=6_000)
+    plan = schedule([stream, *others], workers=2, routers=routers)
+    log = run(replace(plan, requests=(stream,))).env.log
+    first_worker = next(node for _, node, _, effects in log if any(isinstance(effect, Reply) for effect in effects))
+
+    crash = Fault(at_ms=crash_ms, kind=FaultKind.CRASH, target=first_worker, duration_ms=10_000)
+    world = run(replace(plan, faults=(crash,)))
+    accepted_at_ms = world.env.accepted_at_ms
+    resumed_ms = accepted_at_ms["stream"]
+    competing = [spec for spec in others if crash_ms + max_overtaking_ms < spec.at_ms < resumed_ms]
+    assert competing and all(accepted_at_ms[spec.name] >= resumed_ms for spec in competing)
+    assert {call.outcome for call in world.cluster.ingress.calls.values()} == {"completed"}

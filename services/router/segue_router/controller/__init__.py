@@ -13,6 +13,7 @@ The machine leaves each of these policies to a module of its own:
     retries           How a request goes on after an attempt has ended early.
     fair_queue        The order in which waiting requests are served.
     wake_rounds       How many waiting requests are planned again when capacity is freed.
+    holds             Which workers take no new requests, because a stream waits for them.
     starvation        Which waiting requests get capacity reserved for them.
     offer_windows     How many unanswered offers a worker may have.
     backlog           Which new requests are shed under overload.

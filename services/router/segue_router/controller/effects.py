@@ -131,7 +131,7 @@ class PlanRequested:
         request: The request as the next attempt would run it, including the tokens already delivered.
         fingerprint: The variant that generated the stream's latest token. It is preferred, and only variants with the
             same weights hash may continue. Empty allows any variant of the model.
-        avoid: Workers to rank last because they recently failed this request.
+        avoid: Workers to rank last, because they recently failed this request or are held for a stream.
         query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
         skip_fast_path: Rank all workers. The last plan took the fast path, which ranks only those that have the prefix
             on their device, and all of them have failed.

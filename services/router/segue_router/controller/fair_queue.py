@@ -93,6 +93,7 @@ class Waiter:
         admitted: Whether a worker has accepted the request or a part of it before. The size limit then does not apply.
         process: The worker process for whose offer slot the request waits, if that is its `reason`.
         prefetch: Whether the request is the prefetch of a handover, which never counts as starved.
+        used_quantum: Whether the request is a stream that was preempted after its quantum.
     """
 
     precedence: Precedence = Precedence.NORMAL
@@ -106,6 +107,13 @@ class Waiter:
     reason: WaitReason = field(compare=False, default=WaitReason.CAPACITY)
     process: Process | None = field(compare=False, default=None)
     prefetch: bool = field(compare=False, default=False)
+    used_quantum: bool = field(compare=False, default=False)
+
+    @property
+    def urgency(self) -> tuple[Precedence, int]:
+        """The lowest value becomes starved first. A stream that has used its quantum has no precedence in this."""
+        precedence = Precedence.NORMAL if self.used_quantum else self.precedence
+        return precedence, self.priority
 
     @property
     def subqueue(self) -> SubqueueKey:
@@ -177,7 +185,7 @@ class FairQueue:
             return None
         waiters = (*subqueue.waiters.get(WaitReason.CAPACITY, ()), *subqueue.checked_out.values())
         eligible = (waiter for waiter in waiters if waiter.reason is WaitReason.CAPACITY and not waiter.prefetch)
-        return min(eligible, key=lambda waiter: (waiter.priority, waiter.arrival), default=None)
+        return min(eligible, key=lambda waiter: (waiter.urgency, waiter.arrival), default=None)
 
     def add(self, waiter: Waiter) -> bool:
         """Queue a request, or return False if `max_size` requests would be ahead of it."""

@@ -68,7 +68,6 @@ from itertools import count
 from segue.protocol.errors import ControllerBugError
 from segue.protocol.fences import Fence
 from segue.protocol.messages import (
-    QUANTUM_TOKENS,
     AssignmentId,
     Cancel,
     CancelledDelivery,
@@ -130,6 +129,7 @@ from segue_router.controller.handovers import (
     prepares_next_turn,
     record_completed_prefetch,
 )
+from segue_router.controller.holds import Holds
 from segue_router.controller.offer_windows import OfferWindows
 from segue_router.controller.output import UNBOUND, Output
 from segue_router.controller.quarantine import SUSPECT_RECHECK_MS, Quarantine, prompt_key
@@ -152,6 +152,7 @@ class Trigger(StrEnum):
     PLAN_BLOCKED = "plan-blocked"  # No worker can take the request now, but waiting may help.
     PLAN_IMPOSSIBLE = "plan-impossible"  # No worker can take the request, and waiting would not help.
     WOKEN = "woken"  # The request is taken from the queue to be planned again.
+    WAITED_TOO_LONG = "waited-too-long"  # A new request has found no capacity within the queue's limit.
     REPLY_ACCEPTED = "reply-accepted"
     REPLY_DECLINED = "reply-declined"
     OFFER_TIMEOUT = "offer-timeout"
@@ -182,6 +183,7 @@ _ROWS = (
     (Trigger.PLAN_BLOCKED, {Phase.PLANNING}, {Phase.WAITING, Phase.PLANNING, Phase.DONE}),
     (Trigger.PLAN_IMPOSSIBLE, {Phase.PLANNING}, {Phase.DONE}),
     (Trigger.WOKEN, {Phase.WAITING}, {Phase.PLANNING, Phase.WAITING, Phase.DONE}),
+    (Trigger.WAITED_TOO_LONG, {Phase.WAITING}, {Phase.DONE}),
     (Trigger.REPLY_ACCEPTED, {Phase.OFFERED}, {Phase.ACCEPTED}),
     (Trigger.REPLY_DECLINED, {Phase.OFFERED}, _RETRY_OR_END),
     (Trigger.OFFER_TIMEOUT, {Phase.OFFERED}, _RETRY_OR_END),
@@ -213,6 +215,9 @@ Planning a long stream's prefetch takes about 5 ms of CPU, and a hundred workers
 
 _PREFETCH_STOP_MS = 2_000.0  # A worker stops a prefetch after its current step, which can take over a second.
 _MAX_RETRY_AFTER_MS = 60_000  # The official API clients ignore a longer Retry-After.
+# A waiting request is shed just before the queue's limit. By default, the ingress sends a stream's first keep-alive
+# after the same time, and from then on cannot answer with status 429.
+_SHED_AT_FRACTION = 0.95
 _NO_SUBMISSION_ID = -1  # The submission id of a prefetch, which no client has submitted.
 
 
@@ -248,6 +253,7 @@ class RouterMachine:
         self._queue = FairQueue(config.max_queue_size, self._tenant_weights)
         self._wake_rounds = WakeRounds(self._queue, config.max_wakeups_per_slot, wake=self._wake)
         self._starvation = StarvationClocks(self._queue, self._requests, config.starved_ms)
+        self._holds = Holds()
         self._offer_windows = OfferWindows(config.max_inflight_offers, self._queue)
         self._backlog = Backlog(self._tenant_weights)
         self._quarantine = Quarantine()
@@ -513,13 +519,16 @@ class RouterMachine:
         state.phase = Phase.PLANNING
         waiter = state.wait.checked_out
         clock = self._starvation.clock_of(state)
+        # The plan ranks held workers last, so that they displace no other candidate. `_offer_next` skips them.
+        closed_workers = self._holds.closed_workers(state, clock, self._now)
+        state.plan_avoids = (*failures.avoid, *sorted(closed_workers.difference(failures.avoid)))
         self._effects.append(
             PlanRequested(
                 request_id=state.request_id,
                 plan_id=state.plan_id,
                 request=state.attempt_request(self._now),
                 fingerprint=state.attempts.fingerprint,
-                avoid=failures.avoid,
+                avoid=state.plan_avoids,
                 query_catalog=query_catalog,
                 skip_fast_path=skip_fast_path,
                 waited_for=waiter.reason if waiter else None,
@@ -534,7 +543,7 @@ class RouterMachine:
 
         plan = event.plan
         if plan.obstacle is not None:
-            self._on_obstacle(state, plan.obstacle, plan.demand)
+            self._on_obstacle(state, plan.obstacle, plan)
         elif plan.ranked:
             self._on_plan_with_candidates(state, plan)
         else:
@@ -552,14 +561,14 @@ class RouterMachine:
         if must_queue:
             # The request is planned again when it is woken, so it keeps no candidates.
             state.adopt_plan(plan, max_candidates=0, now_ms=self._now)
-            is_queued = self._enqueue(state, WaitReason.CAPACITY)
+            is_queued = self._wait_for_capacity(state)
             if is_queued:  # Its plan has shown free capacity, which the first queued request may now try.
                 self._wake_rounds.start_for_new_request()
         else:
             state.adopt_plan(plan, self.config.max_candidates, self._now)
             self._offer_next(state)
 
-    def _on_obstacle(self, state: RequestState, obstacle: Obstacle, demand: Demand | None) -> None:
+    def _on_obstacle(self, state: RequestState, obstacle: Obstacle, plan: Plan) -> None:
         """Act on a plan that has no candidate: end the request, or queue it if waiting may help."""
         final_delivery = self._final_delivery_for(state, obstacle)
         self._begin_transition(state, Trigger.PLAN_BLOCKED if final_delivery is None else Trigger.PLAN_IMPOSSIBLE)
@@ -568,12 +577,14 @@ class RouterMachine:
             return
 
         state.wait.obstacle = obstacle
-        if not self._join_backlog_or_shed(state, demand):
+        state.wait.awaited_workers = plan.awaited_workers
+        if not self._join_backlog_or_shed(state, plan.demand):
             return
         if obstacle.kind is ObstacleKind.NO_CAPACITY:
             state.wait.no_worker_since_ms = None
-            self._enqueue(state, WaitReason.CAPACITY)
+            self._wait_for_capacity(state)
         elif obstacle.kind is ObstacleKind.SUSPECT:
+            state.wait.waited_for_worker = True
             self._enqueue(state, WaitReason.SUSPECT, timeout_ms=SUSPECT_RECHECK_MS)
         else:
             self._wait_for_worker(state, obstacle)
@@ -606,8 +617,17 @@ class RouterMachine:
             return None
         return self._error(state, kind.code, obstacle.detail)
 
+    def _wait_for_capacity(self, state: RequestState) -> bool:
+        """Queue a request like `_enqueue`. A new interactive request waits for at most `max_queue_wait_ms`."""
+        if not state.is_new or state.request.is_background or state.wait.waited_for_worker:
+            return self._enqueue(state, WaitReason.CAPACITY)
+
+        shed_at_ms = state.submitted_ms + _SHED_AT_FRACTION * self.config.max_queue_wait_ms
+        return self._enqueue(state, WaitReason.CAPACITY, timeout_ms=max(0.0, shed_at_ms - self._now))
+
     def _wait_for_worker(self, state: RequestState, obstacle: Obstacle) -> None:
         """Queue a request that no ready worker can run, or fail it if it has waited as long as it may."""
+        state.wait.waited_for_worker = True
         if state.wait.no_worker_since_ms is None:
             state.wait.no_worker_since_ms = self._now
         remaining_ms = state.wait.no_worker_since_ms + obstacle.max_wait_ms - self._now
@@ -670,6 +690,10 @@ class RouterMachine:
         if state.prefetch_for is not None and self._end_prefetch_if_futile(state.prefetch_for):
             return
 
+        closed_workers = self._holds.closed_workers(state, self._starvation.clock_of(state), self._now)
+        if closed_workers:
+            plan.keep_candidates(lambda candidate: candidate.worker not in closed_workers)
+
         workers_seem_full = plan.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in plan.records)
         if workers_seem_full:
             # Skip the candidates that have no free offer slot, so that the plan runs out and the request queues for
@@ -682,7 +706,7 @@ class RouterMachine:
             was_fast_path = plan.source.is_fast_path
             all_workers_are_full = plan.out_of_capacity and not was_fast_path
             if all_workers_are_full and not is_out_of_retries:
-                self._enqueue(state, WaitReason.CAPACITY)
+                self._wait_for_capacity(state)
             else:  # This fails the request if it is out of retries.
                 self._request_plan(state, query_catalog=True, skip_fast_path=was_fast_path)
             return
@@ -714,6 +738,7 @@ class RouterMachine:
                 starved_ms = round(waited_ms)
             if reserve_if_declined:
                 clock.needs_reservation = False
+                clock.reserved_on = candidate.worker
 
         offer = Offer(
             assignment=attempt.assignment,
@@ -769,6 +794,8 @@ class RouterMachine:
         self._wake_rounds.on_accepted(state.request_id, was_woken=state.wait.checked_out is not None)
         self._leave_queue(state)
         self._effects += [CancelTimer(attempt.offer_timer), OfferAccepted(attempt.assignment)]
+        if self._holds.release(state):
+            self._wake_rounds.start()  # The stream may have left capacity over.
 
     def _on_declined(self, state: RequestState, attempt: Attempt, reply: OfferReply) -> None:
         rule = retries.rule_for_decline(
@@ -842,7 +869,7 @@ class RouterMachine:
             # Tokens have arrived since the timer was set.
             self._renew_deadline(state, check_after_ms=PROGRESS_CHECK_MS)
             attempt = _active_attempt(state)
-            if state.delivered - attempt.resumed_at >= QUANTUM_TOKENS and not attempt.success_reported:
+            if state.delivered - attempt.resumed_at >= self.config.quantum_tokens and not attempt.success_reported:
                 self._report_success(state, attempt)
         elif deadline.is_timer_early:
             # The stream has stalled, but still has time.
@@ -903,6 +930,7 @@ class RouterMachine:
                     # Count as a new arrival. Otherwise answers that preempt each other would always be older than a
                     # request that has never run. Only the oldest request can count as starved.
                     state.wait.arrival = next(self._arrivals)
+                    state.attempts.used_quantum = delivered_by_attempt >= self.config.quantum_tokens
                 self._retry(state, retries.PREEMPTED, Outcome.PREEMPTED, "preempted for another request")
 
             case ResultStatus.FAILED:
@@ -1038,7 +1066,7 @@ class RouterMachine:
 
         Args:
             process: The worker for whose offer slot the request waits.
-            timeout_ms: The request is woken after this time at the latest.
+            timeout_ms: After this time, a request that waits for capacity is shed, and any other is woken.
         """
         self._offer_windows.release_slot(state.request_id)
         waiter = state.queue_entry(reason, process)
@@ -1058,7 +1086,8 @@ class RouterMachine:
 
         # A request that waits only for an offer slot has found capacity, and is about to use it.
         if reason is not WaitReason.OFFER_SLOT:
-            self._effects += self._starvation.on_queued(state, reason, self._now)
+            self._holds.put(state, _workers_to_hold(state, reason))
+            self._effects += self._starvation.on_queued(state, waiter, self._now)
             self._wake_rounds.pass_slot_on(state.request_id)
         return True
 
@@ -1066,7 +1095,15 @@ class RouterMachine:
         state = self._live_request(event.request_id)
         self._ignore_if(RouterFence.STALE_PLAN, event.plan_id != state.plan_id)
         self._ignore_if(RouterFence.WRONG_PHASE, state.wait.timer is None)
-        self._wake(self._queue.checkout_request(state.request_id))
+        if self.wait_reason(state.request_id) is not WaitReason.CAPACITY:
+            self._wake(self._queue.checkout_request(state.request_id))
+            return
+
+        self._begin_transition(state, Trigger.WAITED_TOO_LONG)
+        limit_ms = self.config.max_queue_wait_ms
+        detail = f"the cluster is overloaded: no worker had capacity within {limit_ms / 1e3:g} s; try again later"
+        retry_after_ms = min(math.ceil(limit_ms), _MAX_RETRY_AFTER_MS)
+        self._fail(state, StatusCode.RESOURCE_EXHAUSTED, detail, retry_after_ms=retry_after_ms)
 
     def _on_starved(self, event: RequestStarved) -> None:
         state = self._live_request(event.request_id)
@@ -1321,6 +1358,7 @@ class RouterMachine:
             self._complete(stream, finish_reason)
         else:
             stream.plan_id = handover.prefetch.plan_id
+            stream.plan_avoids = stream.failures.avoid
             stream.plans_requested += 1
             stream.adopt_plan(replace(plan, ranked=ranked), self.config.max_candidates, self._now)
             self._offer_next(stream)
@@ -1374,6 +1412,7 @@ class RouterMachine:
             self._backlog.record_output(state.request, len(state.output.tokens))
         self._offer_windows.release_slot(state.request_id)
         self._leave_queue(state)
+        self._holds.release(state)  # The next heartbeat wakes the requests that it has held back.
         state.phase = Phase.DONE
         del self._requests[state.request_id]
         self._effects.append(CancelTimer(state.deadline_timer))
@@ -1416,6 +1455,15 @@ def _must_wait_for_prefetch(handover: Handover) -> bool:
     is_loading = handover.prefetch.phase is Phase.ACCEPTED
     has_waited = handover.stream.wait.checked_out is not None  # The stream was just woken, and does not wait twice.
     return is_loading and not has_waited
+
+
+def _workers_to_hold(state: RequestState, reason: WaitReason) -> tuple[str, ...]:
+    """Return the workers for whose capacity a queued stream waits."""
+    if reason is WaitReason.CAPACITY:
+        return state.wait.awaited_workers
+    if reason is WaitReason.PREFETCH:  # It needs the pages that its prefetch is about to release.
+        return (state.moves.prepared_worker,)
+    return ()
 
 
 def _queues_behind_others(state: RequestState) -> bool:

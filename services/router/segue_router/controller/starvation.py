@@ -11,7 +11,7 @@ waits for capacity in each subqueue of the fair queue, which is one tenant's req
 
 The clock stops when the request is accepted, ends or waits for another reason, or when a more urgent request queues.
 
-"Oldest" means the earliest arrival among the most urgent requests. A handover's prefetch never counts.
+"Oldest" means the earliest arrival among the most urgent requests (`Waiter.urgency`). A prefetch never counts.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from segue_router.controller.effects import CancelTimer, SetTimer, TimerId, TimerKind
-from segue_router.controller.fair_queue import FairQueue, SubqueueKey, WaitReason
+from segue_router.controller.fair_queue import FairQueue, SubqueueKey, Waiter, WaitReason
 from segue_router.controller.state import RequestState
 
 _RENEWAL_INTERVAL_MS = 1_000.0  # A reservation lasts three times this long. Each renewal resends the whole prompt.
@@ -31,7 +31,10 @@ class StarvationClock:
     """Measures for how long a request has been the oldest of its subqueue."""
 
     state: RequestState
+    waiter: Waiter  # The request's queue entry when the clock started.
     started_ms: float
+    is_starved: bool = False  # Whether the timer has fired.
+    reserved_on: str = ""  # The worker that was last asked for a reservation, if any.
     needs_reservation: bool = False  # Set each time that the timer fires, and cleared by the offer that asks for one.
 
     @property
@@ -41,6 +44,7 @@ class StarvationClock:
 
     def ask_for_reservation(self) -> SetTimer:
         """Make the request's next plan ask for a reservation, and return the timer after which that is repeated."""
+        self.is_starved = True
         self.needs_reservation = True
         return SetTimer(self.timer, _RENEWAL_INTERVAL_MS)
 
@@ -67,15 +71,18 @@ class StarvationClocks:
         clock = self._clocks.get(state.subqueue)
         return clock if clock is not None and clock.state is state else None
 
-    def on_queued(self, state: RequestState, reason: WaitReason, now_ms: float) -> list[SetTimer | CancelTimer]:
+    def on_queued(self, state: RequestState, waiter: Waiter, now_ms: float) -> list[SetTimer | CancelTimer]:
         """Update the subqueue's clock after a request has joined the queue or returned to it."""
         clock = self._clocks.get(state.subqueue)
         if clock is None:  # The request may be the first that waits for capacity.
             may_change = True
         elif clock.state is state:  # It keeps its clock only while it waits for capacity.
-            may_change = reason is not WaitReason.CAPACITY
+            may_change = waiter.reason is not WaitReason.CAPACITY
+        elif clock.reserved_on:
+            # A stream leaves the clock to this request. Its abandoned reservation would block the stream for seconds.
+            may_change = waiter.priority < clock.waiter.priority
         else:  # It takes the clock from another request only if it is more urgent, which is a lower value.
-            may_change = state.request.priority < clock.state.request.priority
+            may_change = waiter.urgency < clock.waiter.urgency
         return self._move_to_oldest(state.subqueue, now_ms) if may_change else []
 
     def on_left_queue(self, state: RequestState, now_ms: float) -> list[SetTimer | CancelTimer]:
@@ -96,8 +103,8 @@ class StarvationClocks:
         if previous is not None:
             del self._clocks[subqueue]
             effects.append(CancelTimer(previous.timer))
-        if oldest is not None:
-            clock = StarvationClock(oldest, started_ms=now_ms)
+        if waiter is not None:
+            clock = StarvationClock(self._requests[waiter.request_id], waiter, started_ms=now_ms)
             self._clocks[subqueue] = clock
             effects.append(SetTimer(clock.timer, self._starved_ms))
         return effects

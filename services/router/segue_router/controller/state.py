@@ -183,6 +183,7 @@ class Attempts:
     first_usage: Usage | None = None  # The usage of `first_streamed`. The client's usage reports its cache hits.
     workers: tuple[str, ...] = ()  # The workers that have delivered tokens, in order.
     preempted: bool = False  # Whether a worker has preempted the request since its last token.
+    used_quantum: bool = False  # Whether it was preempted, since its last token, from an attempt of a whole quantum.
 
     def record_first_tokens(self, attempt: Attempt, delta: Delta, now_ms: float) -> None:
         """Record that the active attempt has begun to stream."""
@@ -192,6 +193,7 @@ class Attempts:
 
         self.fingerprint = attempt.candidate.fingerprint
         self.preempted = False
+        self.used_quantum = False
         if self.first_usage is None:
             self.first_streamed = attempt
             self.first_usage = delta.usage
@@ -239,7 +241,7 @@ class CurrentPlan:
     # The request's state when the plan was adopted, for the decision record.
     adopted_ms: float = 0.0
     resumed_at: int = 0  # The index of the next token.
-    avoid: tuple[str, ...] = ()  # The workers that had recently failed the request.
+    avoid: tuple[str, ...] = ()  # The workers that the plan ranks last.
 
     def keep_candidates(self, should_keep: Callable[[Candidate], bool]) -> None:
         """Drop the remaining candidates for which `should_keep` returns False."""
@@ -277,6 +279,10 @@ class QueueWait:
     timer: TimerId | None = None  # Set while a timer limits the wait.
     obstacle: Obstacle | None = None  # Why its latest plan had no candidate.
     no_worker_since_ms: float | None = None  # Set while no ready worker can run it.
+    # Whether it has ever waited for a worker to start. That worker may need long for all such requests, so their wait
+    # for its capacity has no limit.
+    waited_for_worker: bool = False
+    awaited_workers: tuple[str, ...] = ()  # From its latest plan, whether or not that had candidates.
 
 
 @dataclass(slots=True, eq=False)
@@ -327,6 +333,7 @@ class RequestState:
 
     phase: Phase = Phase.PLANNING
     plan_id: int = 0  # Identifies the latest plan that was requested, among those of all requests.
+    plan_avoids: tuple[str, ...] = ()  # The workers that this plan was asked to rank last.
     plans_requested: int = 0  # How often this submission has been planned.
     plan: CurrentPlan = field(default_factory=CurrentPlan)
     failures: Failures = field(default_factory=Failures)
@@ -373,6 +380,16 @@ class RequestState:
         """
         return self.request.interrupted or bool(self.output.tokens)
 
+    @property
+    def goes_first(self) -> bool:
+        """Whether this is an interactive stream or its prefetch, which go before their tenant's other requests."""
+        return self.interrupted and not self.request.is_background
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no worker has accepted any part of the client's request yet."""
+        return not self.wait.admitted and not self.interrupted
+
     def finish_reason(self) -> FinishReason | None:
         """Return why the answer is complete if all its tokens are delivered, even without the worker's result."""
         if self.delivered:
@@ -391,9 +408,10 @@ class RequestState:
             remaining=list(range(len(ranked))),
             adopted_ms=now_ms,
             resumed_at=self.delivered,
-            avoid=self.failures.avoid,
+            avoid=self.plan_avoids,
         )
         self.wait.obstacle = None
+        self.wait.awaited_workers = plan.awaited_workers
         self.wait.no_worker_since_ms = None
 
     def begin_attempt(self, now_ms: float) -> Attempt:
@@ -454,9 +472,8 @@ class RequestState:
             process: With `WaitReason.OFFER_SLOT`, the worker process that has too many unanswered offers.
         """
         request = self.request
-        goes_first = self.interrupted and not request.is_background
         return Waiter(
-            precedence=Precedence.INTERRUPTED_STREAM if goes_first else Precedence.NORMAL,
+            precedence=Precedence.INTERRUPTED_STREAM if self.goes_first else Precedence.NORMAL,
             priority=request.priority,
             arrival=self.wait.arrival,
             request_id=request.request_id,
@@ -467,6 +484,7 @@ class RequestState:
             reason=reason,
             process=process,
             prefetch=request.prefetch,
+            used_quantum=self.attempts.used_quantum,
         )
 
     def usage(self) -> Usage:

@@ -27,6 +27,10 @@ from typing import NamedTuple
 from segue.protocol.messages import LONG_CONVERSATION_TOKENS, GenerationRequest, pages_needed
 from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import PrefixMatch
+from segue_router.routing.pick import rendezvous_hash
+
+MAX_AWAITED_WORKERS = 8
+"""Limits the workers that one stream holds, so that a very long stream does not empty a whole fleet for itself."""
 
 
 @dataclass(slots=True)
@@ -246,6 +250,26 @@ def find_draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[s
 
     min_tokens = max(staying_tokens) + LONG_CONVERSATION_TOKENS
     return {worker for worker, tokens in draining_tokens.items() if tokens >= min_tokens and not views[worker].withheld}
+
+
+def find_awaited_workers(views: Collection[WorkerView], contexts: Sequence[FilterContext]) -> tuple[str, ...]:
+    """Return workers that could run an interrupted stream or a prefetch once their other requests have ended.
+
+    `contexts` has one item for each variant that the request may use. Other kinds of request await no worker.
+    """
+    if not contexts or not contexts[0].request.interrupted:
+        return ()
+
+    workers = set()
+    for context in contexts:
+        suitable = filter_workers(views, context, ignore_capacity=True).accepted
+        # No more capacity can come free on an idle worker.
+        workers.update([view.worker for view in suitable if view.batch_size and not view.draining])
+
+    # The hash gives a stream the same workers in each of its plans, and spreads different streams over the fleet.
+    request_id = contexts[0].request.request_id
+    ordered = sorted(workers, key=lambda worker: rendezvous_hash(request_id, worker))
+    return tuple(ordered[:MAX_AWAITED_WORKERS])
 
 
 def can_allocate(view: WorkerView, context: FilterContext, resident_tokens: int) -> bool:

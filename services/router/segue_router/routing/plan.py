@@ -96,6 +96,7 @@ class Plan:
         tiebreak: How near ties were ordered.
         demand: Set if any worker serves the model, even if none has capacity now.
         reserve_on: For a starved request, the worker that is asked to reserve capacity if it declines. Otherwise empty.
+        awaited_workers: For an interrupted stream or a prefetch, the workers that it holds if it has to queue.
         prompt: Passed to the fleet with each offer, until one is accepted.
     """
 
@@ -107,4 +108,5 @@ class Plan:
     tiebreak: TieBreak = DEFAULT_TIEBREAK
     demand: Demand | None = None
     reserve_on: str = ""
+    awaited_workers: tuple[str, ...] = ()
     prompt: PlannedPrompt = field(default=NO_PROMPT, repr=False)

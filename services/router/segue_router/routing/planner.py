@@ -30,7 +30,14 @@ from segue.protocol.messages import Candidate, GenerationRequest, Pruned, Tier
 from segue_router.routing.bursts import BurstPolicy, burst_tokens, initial_tiebreak
 from segue_router.routing.demand import estimate_demand
 from segue_router.routing.feedback import Burst, PlannedPrompt
-from segue_router.routing.filters import FILTERS, FilterContext, filter_context, filter_workers, find_draining_holders
+from segue_router.routing.filters import (
+    FILTERS,
+    FilterContext,
+    filter_context,
+    filter_workers,
+    find_awaited_workers,
+    find_draining_holders,
+)
 from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import HashedPrompt, PrefixMatch, match_prefix
 from segue_router.routing.pick import favor_least_used, rank, rendezvous_hash
@@ -94,12 +101,15 @@ def _run_pipeline(
         for match in matches
     ]
 
+    awaited_workers = find_awaited_workers(allowed, contexts)
+
     # Filter and score.
     scored = _filter_and_score(allowed, contexts, fleet, now_ms, avoid, pruned)
     if not scored.candidates:
         demands = (estimate_demand(match, fleet, best=None) for match in matches)
         demand = next((demand for demand in demands if demand is not None), None)
-        return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, prompts, pruned), demand=demand)
+        obstacle = _obstacle(request, prompts, pruned)
+        return Plan(pruned=_pruned_counts(pruned), obstacle=obstacle, demand=demand, awaited_workers=awaited_workers)
     tokens_in_burst = max(burst_tokens(match, fleet, now_ms) for match in matches)
     candidates = penalize_recomputation(scored.candidates, fleet, avoid, tokens_in_burst, prefetch=request.prefetch)
 
@@ -117,6 +127,7 @@ def _run_pipeline(
         pruned=_pruned_counts(pruned),
         tiebreak=picked.tiebreak,
         demand=estimate_demand(best_match, fleet, best),
+        awaited_workers=awaited_workers,
         prompt=PlannedPrompt(
             chunks={prompt.model.fingerprint: prompt.chain.chunks for prompt in prompts},
             burst=picked.burst,
@@ -243,7 +254,9 @@ def with_starvation_reservation(
         return plan
     ranked = (*plan.ranked[: fleet.config.max_ranked - 1], chosen_plan.ranked[0])
     base = plan if plan.ranked else chosen_plan  # A plan without candidates has an obstacle, which must go.
-    return replace(base, ranked=ranked, pruned=plan.pruned, reserve_on=chosen.worker)
+    return replace(
+        base, ranked=ranked, pruned=plan.pruned, reserve_on=chosen.worker, awaited_workers=plan.awaited_workers
+    )
 
 
 def _plan_on_preferred_worker(

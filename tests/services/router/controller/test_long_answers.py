@@ -138,8 +138,9 @@ def test_a_whole_quantum_counts_in_favour_of_its_worker_once() -> None:
         assert len(driver.all(AttemptJudged)) == judgements
 
 
-def test_an_answer_that_was_preempted_after_a_token_lets_a_waiting_request_become_starved() -> None:
+def test_an_answer_that_was_preempted_after_its_quantum_lets_a_waiting_request_become_starved() -> None:
     driver = streaming()
+    relay(driver, QUANTUM_TOKENS)
     driver.submit(request("waiting"), submission_id=2)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="waiting")
     preempt(driver)

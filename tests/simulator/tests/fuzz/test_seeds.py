@@ -22,6 +22,7 @@ def test_first_seeds_leave_no_state_in_the_fair_queue() -> None:
         assert all(call.outcome for call in world.cluster.ingress.calls.values())
         for machine in (router.machine for router in world.cluster.routers.values()):
             assert not (machine._queue._subqueues or len(machine._backlog) or len(machine._starvation))
+            assert not (len(machine._holds) or machine._holds._counts)
             assert not (machine._wake_rounds._tried_this_round or machine._wake_rounds._further_wakeups)
             assert not (machine._offer_windows._unanswered or machine._offer_windows._reserved_for)
 
