@@ -58,7 +58,7 @@ def throttle_transfers(network: Network, scale: float, is_preparing: Callable[[]
             started_s = time.monotonic()
             download = super().download(key, offset, length, etag=etag)
             size = 0 if download is None else length or download.object_size(ranged=False) or 0
-            remaining_s = started_s + _lone_read_s(size * scale) - time.monotonic()
+            remaining_s = started_s + lone_read_s(size * scale) - time.monotonic()
             time.sleep(max(remaining_s, from_s3.reserve_s(size)))
             return download
 
@@ -71,7 +71,7 @@ def throttle_transfers(network: Network, scale: float, is_preparing: Callable[[]
     patch("segue_worker.kv_transfer.tiers.object_store.S3Client", SlowS3Client).start()
 
 
-def _lone_read_s(full_bytes: float) -> float:
+def lone_read_s(full_bytes: float) -> float:
     """Return the time to read an object on an idle network, as the parallel ranges that its full size would get.
 
     The small object is really read in one request, which saves most of the simulation's CPU time.

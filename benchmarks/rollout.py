@@ -1,0 +1,111 @@
+"""Drain and replace the workers of a busy fleet, and measure what users wait for. **No figure is measured on a GPU.**
+
+Two real routers and two real workers run in logical time (`support/busy_fleet`). A case is WORKLOAD/FAULT:
+
+    chat      136 users of the 8B shape, whose first prompts have about 2,000 tokens
+    agents    40 agents on the MLA shape, whose first prompts have about 20,000 tokens
+
+    none      Nothing happens.
+    drain     One worker drains within 25 s, and is not replaced.
+    rollout   Each worker drains once its replacement is ready. The replacements come 30 s apart.
+    upgrade   The same with a new fingerprint, as for a new vLLM, so the new workers cannot use the old KV cache.
+    no-spare  Each replacement is ready 30 s after the old worker has exited.
+
+The last three have a grace period of 300 s, or of 25 s with the suffix `-25s`.
+
+Users send requests for 50 s from the start of the fault, or until its end if that is later. All answers then finish.
+An answer's stall is its longest gap between two tokens. An interruption is a gap in which the answer moved or was
+preempted. Users retry after a 429, and that wait counts towards the TTFT and the answer's time. Any other error, or a
+wrong token, fails the benchmark.
+
+The report keeps the earlier results of the cases that a call does not run, if they have the same commit and seeds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import pickle
+import subprocess
+import sys
+from collections.abc import Sequence
+
+from benchmarks.support.busy_fleet.cases import FAULTS, WORKLOADS, Workload
+from benchmarks.support.report import earlier_systems, format_spread, print_table, progress, save_report, spread
+from tests.support.paths import REPO_ROOT
+
+CASES = [f"{workload}/{fault}" for workload in WORKLOADS for fault in FAULTS]
+DEFAULT_CASES = [
+    "chat/none",
+    "chat/drain",
+    "agents/none",
+    "agents/rollout",
+    "agents/rollout-25s",
+    "agents/upgrade",
+    "agents/upgrade-25s",
+    "agents/no-spare-25s",
+]
+
+# For each heading, the figure and its decimal places.
+_COLUMNS = {
+    "Stalls over 1 s": ("stalls_over_1_s", 0),
+    "Of these, interruptions": ("interruptions_over_1_s", 0),
+    "Over 5 s": ("stalls_over_5_s", 0),
+    "Longest, s": ("longest_stall_s", 1),
+    "Mean TTFT, s": ("mean_ttft_s", 1),
+    "Mean answer, s": ("mean_answer_s", 1),
+    "429s": ("refusals", 0),
+    "Tokens/s": ("tokens_per_s", 0),
+    "Duration, s": ("fault_s", 0),
+}
+
+
+def measure(workload: Workload, seed: int, faults: Sequence[str]) -> dict[str, dict[str, float]]:
+    """Return the figures of each fault. They come from a new process, because logical time replaces its clock."""
+    output = subprocess.check_output(
+        [sys.executable, "-m", "benchmarks.support.busy_fleet"],
+        input=pickle.dumps((workload, seed, faults)),
+        cwd=REPO_ROOT,
+        env={**os.environ, "PYTHONHASHSEED": "0"},
+    )
+    return {fault: json.loads(line) for fault, line in zip(faults, output.splitlines(), strict=True)}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument(
+        "--cases",
+        nargs="*",
+        choices=CASES,
+        default=DEFAULT_CASES,
+        metavar="CASE",
+        help=f"by default {' '.join(DEFAULT_CASES)}; with none, show the saved results",
+    )
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3], metavar="SEED", help="by default 1 2 3")
+    args = parser.parse_args()
+    settings = {"seeds": args.seeds}
+    results = earlier_systems("rollout", settings, key="cases")
+
+    for name, workload in WORKLOADS.items():
+        faults = [fault for fault in FAULTS if f"{name}/{fault}" in args.cases]
+        if not faults:
+            continue
+        runs = []
+        for seed in args.seeds:
+            progress(f"{name}, seed {seed}: {', '.join(faults)}")
+            runs.append(measure(workload, seed, faults))
+        for fault in faults:
+            results[f"{name}/{fault}"] = {key: spread(run[fault][key] for run in runs) for key in runs[0][fault]}
+        save_report("rollout", {"settings": settings, "cases": results})
+
+    rows = []
+    for case in CASES:
+        if case in results:
+            cells = [format_spread(results[case][figure], digits) for figure, digits in _COLUMNS.values()]
+            rows.append([f"`{case}`", *cells])
+    print_table(["Case", *_COLUMNS], rows)
+
+
+if __name__ == "__main__":
+    main()

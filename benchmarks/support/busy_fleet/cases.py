@@ -1,0 +1,120 @@
+"""The workloads and the faults. A case combines one of each, and has a name such as `chat/drain`."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from benchmarks.support.busy_fleet.cluster import Cluster
+
+LONG_GRACE_S = 300.0
+SPOT_GRACE_S = 25.0
+WORKER_START_S = 30.0
+"""The time until a new pod is ready. A real GPU worker takes minutes, which would cost much CPU time to simulate."""
+
+_MIN_TOKENS = 16
+
+
+@dataclass(frozen=True)
+class Lengths:
+    """A log-normal distribution of token counts."""
+
+    median: int
+    sigma: float
+    limit: int
+
+    def draw(self, rng: random.Random) -> int:
+        tokens = int(rng.lognormvariate(math.log(self.median), self.sigma))
+        return max(_MIN_TOKENS, min(self.limit, tokens))
+
+
+@dataclass(frozen=True)
+class Workload:
+    """A cluster and its users, who all belong to one tenant.
+
+    Attributes:
+        shape: A key of `hardware.SHAPES`.
+        later_input: The tokens that each later turn adds to the history.
+        mean_turns: The mean length of a conversation.
+        min_duration_s: From the start of the fault, users send requests for this long, or until the fault has ended.
+        mean_pause_s: The mean time between an answer and the user's next request.
+    """
+
+    shape: str
+    users: int
+    first_prompt: Lengths
+    later_input: Lengths
+    answer: Lengths
+    mean_turns: float
+    min_duration_s: float = 50.0
+    mean_pause_s: float = 5.0
+    workers: int = 2
+    routers: int = 2
+
+
+WORKLOADS = {
+    "chat": Workload(
+        shape="8b",
+        users=136,
+        first_prompt=Lengths(median=2_000, sigma=1.1, limit=100_000),
+        later_input=Lengths(median=150, sigma=1.0, limit=8_000),
+        answer=Lengths(median=500, sigma=0.9, limit=4_000),
+        mean_turns=3,
+    ),
+    "agents": Workload(
+        shape="mla",
+        users=40,
+        first_prompt=Lengths(median=20_000, sigma=0.7, limit=100_000),
+        later_input=Lengths(median=700, sigma=1.0, limit=8_000),
+        answer=Lengths(median=400, sigma=0.9, limit=4_000),
+        mean_turns=12,
+    ),
+}
+
+
+async def no_fault(cluster: Cluster) -> None:
+    """Leave the cluster as it is."""
+
+
+async def drain_one(cluster: Cluster) -> None:
+    """Give one worker a spot node's notice, and do not replace it."""
+    await cluster.drain(cluster.workers[0], SPOT_GRACE_S)
+
+
+async def roll_out(cluster: Cluster, *, grace_s: float, new_fingerprint: bool = False) -> None:
+    """Replace every worker as with `maxSurge: 1` and `maxUnavailable: 0`, from the moment the first new pod is ready.
+
+    Kubernetes does not count a terminating pod, so the next replacement starts while the previous worker drains.
+    """
+    async with asyncio.TaskGroup() as drains:
+        for index, old_worker in enumerate(list(cluster.workers)):
+            if index > 0:
+                await asyncio.sleep(WORKER_START_S)
+            await cluster.start_worker(new_fingerprint=new_fingerprint)
+            drains.create_task(cluster.drain(old_worker, grace_s))
+
+
+async def roll_out_without_spare(cluster: Cluster, *, grace_s: float) -> None:
+    """Replace every worker as with `maxUnavailable: 1`, when each replacement needs the old worker's GPUs."""
+    for old_worker in list(cluster.workers):
+        await cluster.drain(old_worker, grace_s)
+        await asyncio.sleep(WORKER_START_S)
+        await cluster.start_worker()
+
+
+FAULTS: dict[str, Callable[[Cluster], Awaitable[None]]] = {
+    "none": no_fault,
+    "drain": drain_one,
+    "rollout": partial(roll_out, grace_s=LONG_GRACE_S),
+    "rollout-25s": partial(roll_out, grace_s=SPOT_GRACE_S),
+    "upgrade": partial(roll_out, grace_s=LONG_GRACE_S, new_fingerprint=True),
+    "upgrade-25s": partial(roll_out, grace_s=SPOT_GRACE_S, new_fingerprint=True),
+    "no-spare": partial(roll_out_without_spare, grace_s=LONG_GRACE_S),
+    "no-spare-25s": partial(roll_out_without_spare, grace_s=SPOT_GRACE_S),
+}

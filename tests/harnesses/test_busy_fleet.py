@@ -1,0 +1,25 @@
+"""The fleet of the `rollout` benchmark hands streams over through the real storage code."""
+
+from dataclasses import replace
+
+from benchmarks.rollout import measure
+from benchmarks.support.busy_fleet.cases import WORKLOADS, Lengths
+
+
+def test_a_drain_moves_answers_with_their_kv_cache_and_without_a_stall() -> None:
+    # Each user is in the middle of its first answer when the drain starts.
+    workload = replace(
+        WORKLOADS["agents"],
+        users=4,
+        first_prompt=Lengths(median=10_000, sigma=0, limit=10_000),
+        answer=Lengths(median=1_200, sigma=0, limit=1_200),
+        mean_pause_s=0.01,
+        min_duration_s=12,
+    )
+    figures = measure(workload, seed=1, faults=["drain"])["drain"]
+
+    assert figures["moved_answers"] >= 2
+    assert figures["restored_from_peers_gb"] > 0
+    assert figures["restored_from_s3_gb"] > 0
+    assert figures["cut_requests"] == 0
+    assert figures["stalls_over_1_s"] == 0
