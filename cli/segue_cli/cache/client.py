@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any, TypeVar
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2, registration_pb2
-from segue.protocol.catalog_facts import REMOTE_DEVICE
+from segue.protocol.catalog_facts import Model
+from segue.protocol.wire.convert import from_proto
 from segue_cli.connection import console, fail
 from segue_cli.output import bar
 
@@ -75,11 +76,7 @@ async def read_chain(stub: Any, listed: chunks_pb2.ListedChunk) -> list[chunks_p
 async def remote_model_names(stub: Any) -> list[str]:
     """Return the served names that have a variant on the remote engine, whether or not a worker runs it now."""
     listing = await stub.ListModels(registration_pb2.ListModelsRequest())
-    remote_fingerprints = set()
-    for model in listing.models:
-        device = model.variant.partition(".")[0]  # A variant's label begins with its device.
-        if device == REMOTE_DEVICE:
-            remote_fingerprints.add(model.fingerprint)
+    remote_fingerprints = {model.fingerprint for model in listing.models if from_proto(Model, model).is_remote}
     return [served.name for served in listing.names if remote_fingerprints.intersection(served.fingerprints)]
 
 
