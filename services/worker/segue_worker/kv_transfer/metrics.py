@@ -41,7 +41,7 @@ class RestoreCounts:
     waiting: int = gauge("Restores waiting for other restores or for host memory")
     corrupt: int = counter("Copies of objects that failed verification")
     hedged: int = counter("Hedged reads started because an earlier source was slow")
-    hedging: int = gauge("Reads in progress beyond one per object, including cancelled reads that are still running")
+    hedging: int = gauge("Reads in progress beyond one per object")
 
 
 @dataclass

@@ -83,7 +83,7 @@ class RestoreSettings:
         read_timeout_s: The fixed part of the time limit for one read, counted from when a thread starts it.
         min_read_bytes_per_s: The time limit also includes the time to read the object at this rate.
         cooldown_s: How long a source is avoided after it failed or stalled.
-        max_hedges: Maximum reads beyond one per object, including cancelled remote reads that are still running.
+        max_hedges: Maximum reads beyond one per object, not counting cancelled ones.
         min_hedge_delay_ms: Minimum time before a slow read is also sent to the next source.
         slack_ms: The minimum margin for noise that is added to a restore's time limits. Once a restore exceeds them,
             the worker prefills instead.

@@ -20,6 +20,8 @@ noise, and a factor that is above 1 if a prefill would slow other requests.
        limit_ms = slack + max(predicted duration, prefill time saved so far, time until the latest bytes arrived)
 
    The last term is capped in proportion to the bytes that have arrived, so a trickle cannot keep a restore alive.
+
+The wait in the queue includes the time in which bytes arrived only for other restores of that queue.
 """
 
 from __future__ import annotations

@@ -31,7 +31,8 @@ class FetchEstimate:
         chunks: The objects of each chunk, in prompt order.
 
     Attributes:
-        farthest: The farthest kind of tier that the restore reads from, or the SSD if all objects are in RAM.
+        farthest: The farthest kind of tier that the restore needs, or the SSD if all objects are in RAM. It does not
+            need S3 for an object that a peer has too, although it may read the object from there.
         is_measured: Whether all tiers that it reads from have answered a read before.
     """
 
@@ -43,8 +44,9 @@ class FetchEstimate:
         for sizes in self._chunk_sizes:
             self._total_sizes.update(sizes)
 
+        needed_kinds = [min(sources, key=NEAREST_FIRST.index) for sources in self._total_sizes]
+        self.farthest = max(needed_kinds, key=NEAREST_FIRST.index, default=TierKind.SSD)
         kinds = {kind for sources in self._total_sizes for kind in sources}
-        self.farthest = max(kinds, key=NEAREST_FIRST.index, default=TierKind.SSD)
         self.is_measured = all(self._meters[Tier[kind.name]].estimate().samples for kind in kinds)
 
     def predict_ms(self) -> float:

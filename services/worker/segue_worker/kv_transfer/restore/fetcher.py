@@ -11,7 +11,8 @@ Each object of the chunk is in one of three cases:
 The SSD, peers and S3 each have their own memory limit (a `ByteGate`, which is a semaphore of bytes). With one limit,
 slow reads from S3 would soon hold all of it, and restores from the SSD would advance at their pace. Each also has a
 `RestoreQueue`, in which the restore with the least remaining time is first, and only the first may start fetches. A
-restore that reads from several of the three uses the limit and the queue of the farthest: SSD < peers < S3.
+restore uses the limit and the queue of the farthest source that it needs: SSD < peers < S3. If peers have all its
+objects, it thus never waits behind restores that are stuck on S3.
 
 Restores cannot deadlock on a limit. Each reserves all objects of a chunk at once, in prompt order, so the memory it
 holds always belongs to chunks that it can load and release without reserving more.
@@ -20,6 +21,7 @@ holds always belongs to chunks that it can load and release without reserving mo
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -91,10 +93,17 @@ class ObjectFetcher:
         self.queues = {kind: RestoreQueue() for kind in NEAREST_FIRST}
         self._joinable: dict[ObjectId, SharedFetch] = {}  # The fetches that are in use and have not failed.
         self._running: set[SharedFetch] = set()  # The fetches whose reads have not ended, even if they are cancelled.
+        self._last_success_at = dict.fromkeys(self._gates.values(), 0.0)  # Of the fetches under each limit.
 
     def reserved_bytes(self, farthest: TierKind) -> int:
         """Return the size of the fetches that count against one kind's limit. Most of them are still being read."""
         return self._gates[farthest].used
+
+    def last_bytes_at(self, farthest: TierKind) -> float:
+        """Return the monotonic time at which bytes last arrived for any fetch that counts against one kind's limit."""
+        gate = self._gates[farthest]
+        running = [fetch.read.progress.at for fetch in self._running if fetch.read and fetch.gate is gate]
+        return max([self._last_success_at[gate], *running])
 
     async def acquire(
         self, requests: Sequence[ObjectRequest], farthest: TierKind, queued: QueuedRestore
@@ -192,7 +201,10 @@ class ObjectFetcher:
 
     def _on_done(self, fetch: SharedFetch, task: asyncio.Future[FetchResult]) -> None:
         self._running.remove(fetch)
-        if not isinstance(_result_or_none(task), FetchedObject):
+        if isinstance(_result_or_none(task), FetchedObject):
+            assert fetch.gate is not None
+            self._last_success_at[fetch.gate] = time.monotonic()
+        else:
             self._stop_sharing(fetch)  # The next restore should try again.
         if not fetch.users:
             self._free(fetch)

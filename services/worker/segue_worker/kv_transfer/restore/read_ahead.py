@@ -41,7 +41,7 @@ class ReadAhead:
 
     Args:
         requests: The objects of each chunk, in prompt order.
-        farthest: The last of SSD, peers and S3 that the plan reads from. It selects the queue and the memory limit.
+        farthest: The last of SSD, peers and S3 that the plan needs. It selects the queue and the memory limit.
         queued: The plan's place in the queue of that kind, which it leaves once its last fetch has started.
         stops: Events that end the restore.
     """
@@ -98,7 +98,10 @@ class ReadAhead:
                 done, _ = await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     break
-                left_s = deadline.update(self._progress())
+                any_bytes_at = self._fetcher.last_bytes_at(self._farthest)
+                progress = self._progress()
+                self._queued.count_wait_behind_reads(progress.at, any_bytes_at)
+                left_s = deadline.update(progress)
                 if left_s <= 0:
                     break
             result = collect.result() if collect.done() else None  # None means that the time has run out.

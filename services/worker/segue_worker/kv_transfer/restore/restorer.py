@@ -8,7 +8,7 @@ limit allows, so they overlap with the copies to the device, and a few of those 
                      chunks 5 to 12           chunks 1 to 4
 
 Plans compete for bandwidth, so each enters a `RestoreQueue`, in which only the plan with the least remaining time may
-start fetches. The SSD, peers and S3 each have a queue. A plan uses that of the farthest one that it reads from.
+start fetches. The SSD, peers and S3 each have a queue. A plan uses that of the farthest one that it needs.
 
 The main loop is in `ChunkRestorer._run`. A plan ends early, at the last loaded chunk, if an object cannot be fetched,
 if the caller stops it, or if its `RestoreDeadline` finds that prefill has become the better choice.

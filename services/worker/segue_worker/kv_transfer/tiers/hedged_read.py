@@ -17,7 +17,8 @@ lose a hedge just by being busy.
 **Time limit.** A read that passes its `deadline` is cancelled, and counts as a failure of its source.
 
 **Hedge limit.** The worker has `max_hedges` slots, and a hedge starts only if one is free. An object with n running
-reads holds n - 1 slots. A cancelled remote read holds one more until its thread ends, since it still loads the network.
+reads holds n - 1 slots. A cancelled read holds none. It stops at its next bytes, so it lasts only if its source has
+hung, which is when the other objects need the slots.
 
 A successful read gives a `BorrowedObject`, which stays in RAM until its holder releases it.
 """
@@ -29,7 +30,6 @@ import time
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import partial
 from operator import attrgetter
 
 from segue.continuation.errors import ObjectError
@@ -89,7 +89,7 @@ class HedgedRead:
         self._untried = deque(candidates)
         self._reads: dict[asyncio.Future[BorrowedObject], SourceRead] = {}  # The running ones, oldest first.
         self._transfers: list[Transfer] = []  # The progress of all reads, including the ones that have ended.
-        self._hedge_slots = 0  # The slots that the running reads hold. Cancelled reads hold theirs separately.
+        self._hedge_slots = 0  # The slots that the running reads hold.
         self._failures: list[FetchFailure] = []
 
     @property
@@ -214,17 +214,14 @@ class HedgedRead:
         return FetchFailure(reason, f"group {metadata.group} of chunk {metadata.hash}: {detail}")
 
     def _abandon(self, future: asyncio.Future[BorrowedObject]) -> None:
-        """Cancel a read without waiting. A remote read counts against the hedge limit until its thread ends."""
+        """Cancel a read without waiting for its thread."""
         read = self._reads.pop(future)
         read.transfer.set()  # The reading thread takes this event as its cancellation.
-        slots = 1 if is_remote(read.source.kind) else 0
-        self._shared_reads.adjust_hedge_slots(slots)
-        future.add_done_callback(partial(self._on_abandoned_read_done, slots))
+        future.add_done_callback(self._on_abandoned_read_done)
 
-    def _on_abandoned_read_done(self, slots: int, future: asyncio.Future[BorrowedObject]) -> None:
+    def _on_abandoned_read_done(self, future: asyncio.Future[BorrowedObject]) -> None:
         if not future.cancelled() and future.exception() is None:
             future.result().release()  # The read finished before it noticed the cancellation.
-        self._shared_reads.adjust_hedge_slots(-slots)
 
     def _set_hedge_slots(self, count: int) -> None:
         """Take or return hedge slots, so that this object's running reads hold `count` of them."""

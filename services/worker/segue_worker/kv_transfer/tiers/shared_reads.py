@@ -120,10 +120,13 @@ class SharedReads:
         self._ram = ram
         self._hedge_slots_in_use = 0
         self._cooldown_until: dict[str, float] = {}  # By `source_name`.
-        # A tier that stalls occupies all its threads, so each kind of tier has its own, and so do remote hedges.
+        # A tier that stalls occupies all its threads, so each kind of tier has its own. Peers and S3 each have
+        # further threads for hedges, which must not wait behind the ordinary reads.
         kinds = (TierKind.SSD, TierKind.PEER, TierKind.OBJECT)
         self._readers = {kind: _Readers(settings.read_threads, kind.value) for kind in kinds}
-        self._hedge_readers = _Readers(max(1, settings.max_hedges), "hedge")
+        self._hedge_readers = {
+            kind: _Readers(max(1, settings.max_hedges), f"{kind.value}-hedge") for kind in kinds if is_remote(kind)
+        }
         self._running: dict[asyncio.Future[BorrowedObject], ReadCandidate] = {}
         self._running_bytes: Counter[TierKind] = Counter()
 
@@ -155,7 +158,7 @@ class SharedReads:
         uses_hedge_threads = is_hedge and is_remote(source.kind)
         read = SourceRead(
             candidate,
-            readers=self._hedge_readers if uses_hedge_threads else self._readers[source.kind],
+            readers=self._hedge_readers[source.kind] if uses_hedge_threads else self._readers[source.kind],
             timeout_s=self.settings.read_timeout_s + size / self.settings.min_read_bytes_per_s,
             predicted_ms=self.predict_ms(source, size),
             queued_at=time.monotonic(),
@@ -211,7 +214,7 @@ class SharedReads:
         """Wait briefly for cancelled reads, and stop the threads. A read from a hung disk is left behind."""
         if self._running:
             await asyncio.wait(self._running, timeout=_CLOSE_TIMEOUT_S)
-        for readers in (*self._readers.values(), self._hedge_readers):
+        for readers in (*self._readers.values(), *self._hedge_readers.values()):
             readers.executor.shutdown()
 
 

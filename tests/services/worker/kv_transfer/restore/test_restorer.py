@@ -14,11 +14,11 @@ from segue.continuation.objects import ObjectView
 from segue.protocol.messages import Tier
 from segue.supervision import run_to_completion
 from segue_worker.kv_transfer.base import RestoreEnd, RestoreOutcome
-from segue_worker.kv_transfer.restore import budget, deadline, read_ahead, restorer
+from segue_worker.kv_transfer.restore import budget, deadline, fetcher, read_ahead, restorer
 from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher
 from segue_worker.kv_transfer.restore.queue import QueuedRestore
-from segue_worker.kv_transfer.tiers import hedged_read, shared_reads
-from segue_worker.kv_transfer.tiers.base import TierKind
+from segue_worker.kv_transfer.tiers import base, hedged_read, shared_reads
+from segue_worker.kv_transfer.tiers.base import Arrived, TierKind
 from segue_worker.read_cost import ReadCost
 from tests.services.worker.kv_transfer.support.fake_engine import (
     PROMPT,
@@ -186,7 +186,7 @@ async def test_the_wait_in_the_queue_does_not_count_as_a_stall(start_worker, sto
     limits = replace(RESTORE, fetch_bytes=1, slack_ms=1e6)
     worker = await start_worker(prefill_ms_per_token=10_000.0, restore=limits)
     clock = Mock(monotonic=Mock(return_value=0.0))
-    for module in (restorer, deadline, read_ahead):
+    for module in (restorer, deadline, read_ahead, fetcher, base):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(read_ahead, "_RECHECK_INTERVAL_S", 0.001)
     queue = worker.storage.restorer._fetcher.queues[TierKind.OBJECT]
@@ -265,7 +265,7 @@ async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, sto
     # On a busy machine, the tier may report its first timeout only after the read has been abandoned.
     while not reads.in_cooldown(worker.store):
         assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
-    await until(lambda: worker.counts.restore.fetch_bytes == worker.counts.restore.hedging == 0)
+    await until(lambda: worker.counts.restore.fetch_bytes == worker.counts.restore.hedging == len(reads._running) == 0)
 
     with patch.object(worker.store, "read_into", side_effect=AssertionError("read during the cooldown")):
         outcome, _ = await worker.run(worker.plan(stored))
@@ -331,6 +331,39 @@ async def test_a_restore_far_behind_its_prediction_goes_on_while_it_beats_prefil
 
     with patch.object(worker.store, "read_into", read_slowly):
         assert await worker.try_restore(stored) == COMPLETE
+
+
+@pytest.mark.parametrize("source_delivers", [True, False])
+async def test_a_restore_behind_other_reads_is_abandoned_only_if_they_stall(start_worker, monkeypatch, source_delivers):
+    """The wait far exceeds the prediction, as when S3 hangs and all restores must share a peer's bandwidth."""
+    origin = await start_worker("origin")
+    entries = await origin.save()
+    other_prompt = random_tokens(256, seed=7)
+    other_entries = await origin.save(other_prompt)
+
+    monkeypatch.setattr(budget, "_SLACK_FRACTION", 0)
+    settings = replace(RESTORE, read_threads=1, slack_ms=600_000)
+    worker = await start_worker(prefill_ms_per_token=100_000.0, restore=settings)
+    running = worker.storage.restorer._fetcher._running
+    later = Mock(monotonic=lambda: time.monotonic() + 1_000)  # This is beyond the slack.
+
+    with stalled(worker.store, "read_into") as reading:
+        ahead = asyncio.create_task(worker.run(worker.plan(other_entries, other_prompt)))
+        await until(reading.is_set)
+        fetches_ahead = list(running)
+        behind = asyncio.create_task(worker.try_restore(entries))
+        await until(lambda: len(running) == len(fetches_ahead) + RESTORED_OBJECTS)
+
+        for module in (deadline, read_ahead):
+            monkeypatch.setattr(module, "time", later)
+        if source_delivers:
+            for fetch in fetches_ahead:
+                fetch.read._transfers[0].progress = Arrived(size=fetch.reserved_bytes // 2, at=later.monotonic())
+        with sampled(deadline.RestoreDeadline, "update", lambda: None) as checks:
+            await until(lambda: len(checks) >= 4 or behind.done())
+
+    await ahead
+    assert await behind == (COMPLETE if source_delivers else (RestoreEnd.UNAVAILABLE, 0))
 
 
 async def test_a_restore_predicted_to_be_slower_than_prefill_is_not_started(start_worker, stored):

@@ -23,7 +23,7 @@ from segue_worker.kv_transfer.tiers.peer.client import Peer
 from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate
 from segue_worker.read_cost import CostMeter, ReadCost
-from tests.services.worker.kv_transfer.support.faults import corrupt
+from tests.services.worker.kv_transfer.support.faults import corrupt, stalled
 from tests.services.worker.kv_transfer.support.harness import RESTORE, TIMEOUT_S
 from tests.services.worker.kv_transfer.tiers.support.samples import sample
 from tests.support.polling import until
@@ -229,6 +229,39 @@ async def test_a_tier_whose_threads_are_stuck_holds_up_neither_queued_reads_nor_
         (await make_read(pool, [FakeSource(TierKind.OBJECT, "good")]).run()).cached.release()
     finally:
         resume.set()
+    await pool.aclose()
+
+
+REMOTE_PAIRS = [(TierKind.OBJECT, TierKind.PEER), (TierKind.PEER, TierKind.OBJECT)]
+
+
+@pytest.mark.parametrize(("hung_kind", "healthy_kind"), REMOTE_PAIRS)
+async def test_all_reads_leave_a_hung_source_that_does_not_notice_their_cancellation(hung_kind, healthy_kind):
+    hung = FakeSource(hung_kind, "good")
+    healthy = FakeSource(healthy_kind, "good")
+    pool = make_pool(read_threads=12)
+    with stalled(hung, "read_into"):
+        reads = [make_read(pool, [hung, healthy]).run() for _ in range(12)]
+        for result in await asyncio.wait_for(asyncio.gather(*reads), TIMEOUT_S):
+            assert result.kind is healthy_kind
+            result.cached.release()
+    await pool.aclose()
+
+
+@pytest.mark.parametrize(("hung_kind", "healthy_kind"), REMOTE_PAIRS)
+async def test_a_cancelled_hedge_to_a_hung_source_holds_up_no_hedge_to_another(hung_kind, healthy_kind):
+    hung = FakeSource(hung_kind, "good")
+    pool = make_pool(max_hedges=1)
+    slow_disk = FakeSource(TierKind.SSD, "stalled")
+    with stalled(hung, "read_into") as hedging:
+        first = asyncio.create_task(make_read(pool, [slow_disk, hung]).run())
+        await until(hedging.is_set)
+        first.cancel()
+
+        second = make_read(pool, [slow_disk, FakeSource(healthy_kind, "good")])
+        result = await asyncio.wait_for(second.run(), TIMEOUT_S)
+        assert result.kind is healthy_kind
+        result.cached.release()
     await pool.aclose()
 
 

@@ -1,5 +1,6 @@
 """A worker finds its peers through the catalog, restores from them, and falls back to S3 when they fail."""
 
+import asyncio
 from dataclasses import replace
 from unittest.mock import Mock, patch
 
@@ -14,8 +15,8 @@ from segue.service.transport import Transport
 from segue_worker.kv_transfer.tiers.peer.client import Peer, PeerClient
 from segue_worker.kv_transfer.tiers.peer.directory import PeerDirectory
 from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
-from tests.services.worker.kv_transfer.support.fake_engine import RESTORED_OBJECTS
-from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled
+from tests.services.worker.kv_transfer.support.fake_engine import RESTORED_OBJECTS, random_tokens
+from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S
 from tests.services.worker.kv_transfer.tiers.support.peers import FetchOnly
 from tests.support.polling import until
@@ -164,3 +165,17 @@ async def test_a_stalled_peer_loses_to_s3_and_is_then_skipped(origin, link, star
     with patch.object(Peer, "read_into", side_effect=AssertionError("read during the cooldown")):
         assert set(await worker.restore(entries)) == {Tier.OBJECT}
     assert counts.hedged == hedged
+
+
+async def test_a_restore_from_a_peer_does_not_wait_for_one_that_is_stuck_on_s3(origin, start_reader, entries):
+    other_prompt = random_tokens(1_024, seed=7)
+    only_in_s3 = await origin.save(other_prompt)
+    worker = await start_reader(ssd_bytes=0, restore=replace(RESTORE, fetch_bytes=400_000, min_hedge_delay_ms=25.0))
+    stop = asyncio.Event()
+    with stalled(worker.store, "read_into"):
+        stuck = asyncio.create_task(worker.run(worker.plan(only_in_s3, other_prompt), stop))
+        await until(lambda: worker.counts.restore.waiting)  # Its reads have taken all the memory that they may.
+        assert set(await worker.restore(entries)) == {Tier.PEER}
+        assert not stuck.done()
+        stop.set()
+        await stuck
