@@ -11,7 +11,7 @@ SIGTERM and the `Drain` RPC both call `Drainer.drain`. It takes these steps:
 The code expresses these times in margins. One margin is 2.5 s, or a tenth of the grace period if that is less.
 
 The drain ends early when no request or upload is left, no next turn is expected, and peers have stopped fetching KV
-cache. The engine, heartbeats and `FetchChunk` work until the drain ends.
+cache or have had `_MAX_PEER_WAIT_S` for it. The engine, heartbeats and `FetchChunk` work until the drain ends.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ log = get_logger(__name__)
 _LINGER_S = 2.0
 _NEXT_TURN_S = 15.0
 """An agent typically runs its tools for about 10 s between two turns."""
+_MAX_PEER_WAIT_S = 20.0
+"""The longest wait for peers after the uploads. In a busy fleet, they may never stop fetching from a large cache."""
 _MIN_DEREGISTER_S = 1.0
 _POLL_S = 0.01
 
@@ -147,7 +149,8 @@ class Drainer:
         await self._wait(lambda: len(self._interpreter.machine) == 0, _UPLOADS_END)  # No assignment is left.
         unpublished = await self._flush()
 
-        await self._wait(self._peers_have_left, _UPLOADS_END)
+        leave_at = time.monotonic() + _MAX_PEER_WAIT_S
+        await self._wait(lambda: self._peers_have_left() or time.monotonic() >= leave_at, _UPLOADS_END)
         await self._registration.deregister(max(_MIN_DEREGISTER_S, self._seconds_until(_DEREGISTRATION_END)))
         log.info("drained", cancelled=cancelled, unpublished=unpublished)
         return DrainResult(cancelled, unpublished)

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import pytest
 
 from segue.contracts.v1 import worker_pb2
 from segue.protocol.messages import LONG_CONVERSATION_TOKENS, DeclineReason, ResultStatus, Tier
 from segue_worker.controller.state import Phase
+from segue_worker.endpoint import drain
 from tests.services.worker.harness import connect, running
 from tests.support.polling import until
 
@@ -87,3 +92,56 @@ async def test_the_worker_stays_registered_while_a_peer_fetches() -> None:
         may_finish.set()
         assert (await fetch.read()).data == b"b"
         assert (await draining).clean and worker.registration.deregistrations == 1
+
+
+async def time_drain(
+    monkeypatch: pytest.MonkeyPatch, grace_s: float, *, requests_leave_s: float, peers_keep_fetching: bool = False
+) -> dict[str, int]:
+    """Run a drain in logical time, and return the second in which each of its steps begins."""
+    now_s = 0.0
+    steps: dict[str, int] = {}
+
+    def record(step: str) -> int:
+        steps[step] = int(now_s)
+        return 0  # No request is cancelled, and no chunk is left.
+
+    interpreter = MagicMock(
+        idle=False,
+        expects_next_turn=lambda _within_s: False,
+        drain=lambda: record("handovers"),
+        expire_drain=lambda: record("cancellation"),
+    )
+    checkpointer = Mock(begin_drain=lambda: record("uploads"), drain=AsyncMock(return_value=0))
+    registration = Mock(deregister=AsyncMock(side_effect=lambda _timeout_s: record("exit")))
+    drainer = drain.Drainer(interpreter, checkpointer, registration, grace_s)
+
+    async def sleep(_seconds: float) -> None:
+        nonlocal now_s
+        now_s += 0.25
+        interpreter.idle = now_s > requests_leave_s
+        if peers_keep_fetching:
+            with drainer.serving_peer():
+                pass
+        await asyncio.sleep(0)
+
+    monkeypatch.setattr(drain, "time", Mock(monotonic=lambda: now_s))
+    monkeypatch.setattr(drain, "asyncio", Mock(wraps=asyncio, sleep=sleep))
+    await drainer.drain()
+    return steps
+
+
+@pytest.mark.parametrize("grace_s", [25, 300])
+async def test_a_longer_grace_delays_no_step(monkeypatch: pytest.MonkeyPatch, grace_s: int) -> None:
+    steps = await time_drain(monkeypatch, grace_s, requests_leave_s=8)
+    assert steps == {"handovers": 0, "uploads": 0, "cancellation": 10, "exit": 10}
+
+
+@pytest.mark.parametrize("grace_s", [25, 300])
+async def test_a_request_that_cannot_move_gets_all_but_5_s(monkeypatch: pytest.MonkeyPatch, grace_s: int) -> None:
+    steps = await time_drain(monkeypatch, grace_s, requests_leave_s=math.inf)
+    assert steps["cancellation"] == grace_s - 5
+
+
+async def test_peers_that_keep_fetching_do_not_use_up_a_long_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = await time_drain(monkeypatch, grace_s=300, requests_leave_s=8, peers_keep_fetching=True)
+    assert steps["exit"] == steps["cancellation"] + 20
