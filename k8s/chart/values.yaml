@@ -62,9 +62,9 @@ worker:
 
   # The remaining keys also exist under `ingress`, `router` and `catalog`.
   # The service's settings, by their names in docs/settings.md.
-  settings:
-    # The pod's grace period is 5 s longer, which fits a spot node's notice of 30 s.
-    shutdown_grace_s: 25
+  # A worker's shutdown_grace_s defaults to 300, or to 25 if `spotNodeLabels` is set and `spot` is not `never`.
+  # Its pod's grace period is 5 s longer, so 25 fits a spot node's notice of 30 s.
+  settings: {}
   # Further variables, as `NAME: value` or `NAME: {valueFrom: ...}`. Secret settings belong here.
   env: {}
   # A full image reference, in place of the one that `images` selects.
@@ -106,9 +106,9 @@ router:
   settings:
     shutdown_grace_s: 60
   # The table [router.pool] of docs/settings.md.
-  # Its no_coverage_wait_s is how long a request is held for a model without workers. The default is 600 s, for a GPU
-  # worker's restart. If any model is autoscaled or may run on spot nodes, it is 1800 s, because a new node, the image,
-  # the weights and compiling take about 15 minutes together.
+  # Its no_coverage_wait_s is how long a request is held for a model without workers. The default is 900 s, for a GPU
+  # worker's drain and restart. If any model is autoscaled or may run on spot nodes, it is 1800 s, because a new node,
+  # the image, the weights and compiling take about 15 minutes together.
   pool: {}
 
 catalog:
@@ -139,6 +139,7 @@ images:
   pullSecrets: []
 
 # A node with any of these labels is a spot node. Only workers run there, and they tolerate a taint with the same key.
+# Set this if you use spot nodes, or workers plan a drain that is longer than the notice.
 spotNodeLabels: {}
 
 # Where all pods other than workers run.

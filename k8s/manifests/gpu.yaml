@@ -793,7 +793,7 @@ spec:
             - {name: SEGUE_INGRESS_KEYS_FILE, value: "/etc/segue/keys/keys.toml"}
             - {name: SEGUE_INGRESS_LISTEN, value: "0.0.0.0:8000"}
             - {name: SEGUE_INGRESS_METRICS_LISTEN, value: "0.0.0.0:9100"}
-            - {name: SEGUE_INGRESS_REQUEST_DEADLINE_S, value: "1500"}
+            - {name: SEGUE_INGRESS_REQUEST_DEADLINE_S, value: "1800"}
             - {name: SEGUE_INGRESS_REQUEST_MEMORY_BYTES, value: "1536MiB"}
             - {name: SEGUE_INGRESS_ROUTERS, value: "segue-routers:7000"}
             - {name: SEGUE_INGRESS_ROUTER_WAIT_S, value: "60"}
@@ -867,7 +867,7 @@ spec:
         prometheus.io/scrape: "true"
         segue/config: |-
           [router.pool]
-          no_coverage_wait_s = 600
+          no_coverage_wait_s = 900
     spec:
       # Service links would inject SEGUE_* variables that look like settings.
       enableServiceLinks: false
@@ -964,7 +964,8 @@ metadata:
 spec:
   replicas: 2
   # A new pod may wait for a node, the image and the weights for half an hour, or as long as requests are held for it.
-  progressDeadlineSeconds: 2400
+  # Before that, it may wait for the GPU of a pod that is draining.
+  progressDeadlineSeconds: 2700
   strategy:
     rollingUpdate:
       maxSurge: 1
@@ -1007,7 +1008,7 @@ spec:
       automountServiceAccountToken: false
       serviceAccountName: segue-worker
       # shutdown_delay_s, shutdown_grace_s, and time to exit.
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 305
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -1084,7 +1085,7 @@ spec:
             - {name: SEGUE_WORKER_S3_ENDPOINT, value: "https://segue-minio:9000"}
             - {name: SEGUE_WORKER_S3_REGION, value: "us-east-1"}
             - {name: SEGUE_WORKER_SERVED_MODEL_NAME, value: "Qwen/Qwen3-8B"}
-            - {name: SEGUE_WORKER_SHUTDOWN_GRACE_S, value: "25"}
+            - {name: SEGUE_WORKER_SHUTDOWN_GRACE_S, value: "300"}
             - {name: SEGUE_WORKER_STARTUP_WAIT_S, value: "86400"}
             - {name: SEGUE_WORKER_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
             - {name: SEGUE_WORKER_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
@@ -1112,6 +1113,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 12
+            # A frozen worker cannot drain, so its restart does not wait for the pod's grace period.
+            terminationGracePeriodSeconds: 30
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5

@@ -1129,11 +1129,12 @@ metadata:
     segue/model: "qwen"
 spec:
   # A new pod may wait for a node, the image and the weights for half an hour, or as long as requests are held for it.
-  progressDeadlineSeconds: 2400
+  # Before that, it may wait for the GPU of a pod that is draining.
+  progressDeadlineSeconds: 2425
   strategy:
     rollingUpdate:
       maxSurge: 1
-      maxUnavailable: 1
+      maxUnavailable: 0
   selector:
     matchLabels:
       app.kubernetes.io/name: segue-worker
@@ -1319,6 +1320,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 12
+            # A frozen worker cannot drain, so its restart does not wait for the pod's grace period.
+            terminationGracePeriodSeconds: 30
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5

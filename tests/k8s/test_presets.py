@@ -87,11 +87,15 @@ class TestEveryPreset:
         dialed = re.findall(r"segue-\w+:\d+", str([environment(pod.containers[0]) for pod in rendering.pods]))
         assert reachable == {*dialed, "segue-ingress:8000", "segue-router:7000"}
 
-    def test_has_workers_that_suit_spot_nodes(self, name: str) -> None:
+    def test_ties_no_worker_to_a_node(self, name: str) -> None:
         pod = preset(name).pod("worker")
         assert pod.workload["kind"] == "Deployment" and {"name": "data", "emptyDir": {}} in pod.spec["volumes"]
-        assert pod.spec["terminationGracePeriodSeconds"] <= 30
-        assert pod.workload["spec"]["strategy"]["rollingUpdate"] == {"maxSurge": 1, "maxUnavailable": 1}
+
+    def test_gives_a_rollout_time_or_a_spare_worker(self, name: str) -> None:
+        pod = preset(name).pod("worker")
+        assert pod.settings().shutdown_grace_s == (25 if name == "production" else 300)
+        unavailable = 0 if name == "production" else 1
+        assert pod.workload["spec"]["strategy"]["rollingUpdate"] == {"maxSurge": 1, "maxUnavailable": unavailable}
 
     def test_shows_the_log_of_a_failed_container_in_its_status(self, name: str) -> None:
         policies = {each["terminationMessagePolicy"] for pod in preset(name).pods for each in pod.containers}
@@ -103,11 +107,12 @@ class TestEveryPreset:
     def test_holds_a_request_while_a_worker_or_its_node_starts(self, name: str) -> None:
         router, ingress = (preset(name).pod(role).settings() for role in ("router", "ingress"))
         hold_s = router.pool.no_coverage_wait_s
-        assert hold_s == (30 * 60 if name == "production" else 10 * 60)
+        assert hold_s == (30 * 60 if name == "production" else 15 * 60)
         assert ingress.background_deadline_s >= ingress.request_deadline_s >= hold_s + 600, "time for the answer"
         worker = preset(name).pod("worker")
         assert worker.workload["spec"]["progressDeadlineSeconds"] > hold_s
         assert worker.settings().startup_wait_s > hold_s
+        assert hold_s >= worker.settings().shutdown_grace_s + 600, "time for the last worker's drain and restart"
         for probe in ("startupProbe", "livenessProbe"):
             assert worker.containers[0][probe]["httpGet"]["path"] == "/healthz", "which answers during the start"
 

@@ -79,6 +79,25 @@ def test_a_rollout_keeps_a_models_last_worker_unless_the_values_say_otherwise(ro
         assert budget["spec"]["maxUnavailable"] == 1, "a single worker must not block the drain of its node"
 
 
+@pytest.mark.parametrize(
+    ("values", "grace_s"),
+    [
+        ("spotNodeLabels: null", 300),
+        ("spotNodeLabels: {a: spot}", 25),
+        ("{spotNodeLabels: {a: spot}, worker: {spot: required}}", 25),
+        ("{spotNodeLabels: {a: spot}, models: {smollm: {spot: never}, other: {source: tiny}}}", 300),
+        ("{spotNodeLabels: {a: spot}, worker: {settings: {shutdown_grace_s: 3000}}}", 3_000),
+        ("models: {smollm: {settings: {shutdown_grace_s: 0}}}", 0),
+    ],
+)
+def test_a_workers_grace_is_short_by_default_only_if_it_may_run_on_a_spot_node(values: str, grace_s: int) -> None:
+    pod = rendered(values).pod("smollm")
+    assert pod.settings().shutdown_grace_s == grace_s
+    assert pod.spec["terminationGracePeriodSeconds"] == grace_s + 5
+    assert pod.workload["spec"]["progressDeadlineSeconds"] > grace_s + 1_800, "time for a drain and then a start"
+    assert pod.containers[0]["livenessProbe"]["terminationGracePeriodSeconds"] == 30, "a frozen worker cannot drain"
+
+
 def test_the_notes_name_the_value_to_set_only_where_it_applies(rollout_values: Object) -> None:
     notes = helm("install", "segue", CHART, "--dry-run=client", values=rollout_values).partition("\nNOTES:\n")[2]
     may_stall = re.findall(r"models\.(\S+)\.rollout\.maxUnavailable=1", notes)
@@ -93,7 +112,7 @@ def test_the_notes_name_the_value_to_set_only_where_it_applies(rollout_values: O
         # Unless it is set, a request's deadline is the hold plus 900 s.
         ("models: {other: {source: tiny, scaling: {max: 2}}}", 1_800, 2_700),
         ("spotNodeLabels: {a: spot}", 1_800, 2_700),
-        ("{spotNodeLabels: {a: spot}, worker: {spot: never}}", 600, 1_500),
+        ("{spotNodeLabels: {a: spot}, worker: {spot: never}}", 900, 1_800),
         ("router: {pool: {no_coverage_wait_s: 3600.5}}", 3_600.5, 4_500.5),
         ("{router: {pool: {no_coverage_wait_s: 0}}, ingress: {settings: {request_deadline_s: 60}}}", 0, 60),
     ],
@@ -348,7 +367,7 @@ def test_the_k3s_guides_values_do_what_its_text_says() -> None:
     worker = rendering.pod("worker")
     settings = {service: rendering.pod(service).settings() for service in SERVICES}
     assert f'"model": "{settings["worker"].model_name}"' in page
-    assert settings["router"].pool.no_coverage_wait_s == 600
+    assert settings["router"].pool.no_coverage_wait_s == 900
 
     (copied,) = re.findall(r'(?m)^IMAGES="(.+)"$', page)
     images = {(each["image"], each["imagePullPolicy"]) for pod in rendering.pods for each in pod.containers}

@@ -11,6 +11,8 @@ worker:
   scaling: {targetRequests: 32}
   # For a network of 25 Gbit/s.
   settings: {upload_concurrency: 24, fetch_concurrency: 10}
+  # An old worker drains only once its replacement is ready, which needs a spare GPU.
+  rollout: {maxUnavailable: 0}
   # Spot nodes are often reclaimed together, and a worker whose eviction is held back cannot drain.
   disruptionBudget: 50%
 

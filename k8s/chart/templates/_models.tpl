@@ -10,6 +10,11 @@
   {{- $_ = set $model.scaling "max" ($model.scaling.max | default $model.scaling.min) }}
   {{- $_ = set $model "autoscaled" (gt (int $model.scaling.max) (int $model.scaling.min)) }}
   {{- $_ = set $model "rollout" (include "segue.model.rollout" $model | fromYaml) }}
+  {{- $_ = set $model "mayUseSpot" (and (not (empty $.Values.spotNodeLabels)) (ne $model.spot "never")) }}
+  {{- $_ = set $model "settings" ($model.settings | default dict) }}
+  {{- if kindIs "invalid" $model.settings.shutdown_grace_s }}
+    {{- $_ = set $model.settings "shutdown_grace_s" ($model.mayUseSpot | ternary 25 300) }}
+  {{- end }}
   {{- /* Helm drops a null only where it overrides a default of the same path. */}}
   {{- range $map := values $model.resources }}
     {{- range $name, $value := $map }}
@@ -56,9 +61,9 @@ maxUnavailable: {{ dig "maxUnavailable" ($keepsOldPod | ternary 0 1) $rollout }}
 
 {{/* The seconds for which a request is held while its model has no worker. Takes the root context. */}}
 {{- define "segue.holdSeconds" -}}
-{{- $default := 600 }}
+{{- $default := 900 }}
 {{- range include "segue.models" . | mustFromJson }}
-  {{- if or .autoscaled (and $.Values.spotNodeLabels (ne .spot "never")) }}
+  {{- if or .autoscaled .mayUseSpot }}
     {{- $default = 1800 }}
   {{- end }}
 {{- end }}

@@ -83,6 +83,10 @@ spec:
         periodSeconds: 10
         timeoutSeconds: 5
         failureThreshold: {{ eq .service "worker" | ternary 12 6 }}
+        {{- if eq .service "worker" }}
+        # A frozen worker cannot drain, so its restart does not wait for the pod's grace period.
+        terminationGracePeriodSeconds: 30
+        {{- end }}
       readinessProbe:
         httpGet: {path: /readyz, port: metrics}
         periodSeconds: 5

@@ -21,7 +21,8 @@ spec:
       spec: {{- toYaml $wiring.claim | nindent 8 }}
   {{- else }}
   # A new pod may wait for a node, the image and the weights for half an hour, or as long as requests are held for it.
-  progressDeadlineSeconds: {{ add 600 (max 1800 (include "segue.holdSeconds" $ | float64 | int)) }}
+  # Before that, it may wait for the GPU of a pod that is draining.
+  progressDeadlineSeconds: {{ add 600 (ceil $model.settings.shutdown_grace_s) (max 1800 (include "segue.holdSeconds" $ | float64 | int)) }}
   strategy:
     rollingUpdate: {{- toYaml $model.rollout | nindent 6 }}
   {{- end }}
