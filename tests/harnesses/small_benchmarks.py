@@ -192,6 +192,16 @@ RUNS = {
         ("relay", "json", "tokens_per_s_per_core", "median"),
         {"RELAY_TOKENS": 4},
     ),
+    "rollout": SmallRun(
+        "--cases chat/no-spare-25s --seeds 1",
+        ("cases", "chat/no-spare-25s", "tokens_per_s", "median"),
+        wrappers={"WORKLOADS": lambda full: {"chat": replace(full["chat"], users=2)}},
+    ),
+    "shared_prompt": SmallRun(
+        "--rounds 1 --seconds 1 --workers 2 --agents 2 --shared-tokens 600 --task-tokens 100 --output-tokens 4",
+        ("systems", "routed", "answer_s", "median"),
+        {"TOOL_TIME_RANGE_S": (0.1, 0.2)},
+    ),
     "trace_replay": SmallRun(
         "chat --limit 20 --policy segue --tiers local --load 0.6 --error none --seeds 1",
         ("cells", 0, "policies", "segue", "ttft_ms", "mean"),
