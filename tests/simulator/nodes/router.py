@@ -79,7 +79,6 @@ class RouterNode(SimulatedProcess):
             max_queue_size=settings.max_queue_size,
             max_queue_wait_ms=settings.max_queue_wait_ms,
             starved_ms=settings.starved_ms,
-            quantum_tokens=min(worker.quantum_tokens for worker in settings.workers),
         )
         self.machine = RouterMachine(config, fence=coverage.fence)
         self.machine.reached = coverage.router_transitions

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from segue.protocol.messages import QUANTUM_TOKENS
-
 
 @dataclass(frozen=True, slots=True)
 class RouterConfig:
@@ -20,7 +18,6 @@ class RouterConfig:
         max_queue_wait_ms: A new request is shed if its predicted wait, or its real wait for capacity, exceeds this.
         starved_ms: A tenant's oldest queued request is starved once it has been the oldest for this long. A worker is
             then asked to reserve capacity for it.
-        quantum_tokens: The workers' quantum, after which they may preempt an attempt for a starved request.
         coverage_check_ms: How often a stream without a worker is planned again. The time that it may wait depends on
             the other workers, and so can change.
         max_wakeups_per_slot: When capacity for one request is freed, queued requests are planned one after another
@@ -37,7 +34,6 @@ class RouterConfig:
     max_queue_size: int = 1_024
     max_queue_wait_ms: float = 15_000.0
     starved_ms: float = 2_000.0
-    quantum_tokens: int = QUANTUM_TOKENS
     coverage_check_ms: float = 5_000.0
     max_wakeups_per_slot: int = 16
     retry_after_ms: int = 1_000

@@ -93,7 +93,6 @@ class Waiter:
         admitted: Whether a worker has accepted the request or a part of it before. The size limit then does not apply.
         process: The worker process for whose offer slot the request waits, if that is its `reason`.
         prefetch: Whether the request is the prefetch of a handover, which never counts as starved.
-        used_quantum: Whether the request is a stream that was preempted after its quantum.
     """
 
     precedence: Precedence = Precedence.NORMAL
@@ -107,13 +106,11 @@ class Waiter:
     reason: WaitReason = field(compare=False, default=WaitReason.CAPACITY)
     process: Process | None = field(compare=False, default=None)
     prefetch: bool = field(compare=False, default=False)
-    used_quantum: bool = field(compare=False, default=False)
 
     @property
     def urgency(self) -> tuple[Precedence, int]:
-        """The lowest value becomes starved first. A stream that has used its quantum has no precedence in this."""
-        precedence = Precedence.NORMAL if self.used_quantum else self.precedence
-        return precedence, self.priority
+        """The order in which requests become starved. The lowest value goes first."""
+        return self.precedence, self.priority
 
     @property
     def subqueue(self) -> SubqueueKey:

@@ -24,14 +24,13 @@ from segue_router.controller.starvation import StarvationClock
 from segue_router.controller.state import RequestState
 
 MAX_HANDOVER_HOLD_MS = 3_000.0
-"""Handovers hold a request back only until it has this age, however many of them follow one another."""
+"""Handovers hold a request back for at most this long, however many of them follow one another."""
 
 
 class _Kind(Enum):
     """The reason why a stream waits, which decides the requests to which its hold applies."""
 
     INTERRUPTED = auto()
-    USED_QUANTUM = auto()  # It was preempted after its quantum, so a starved request may go before it.
     HANDOVER = auto()  # It still runs, and only its prefetch waits.
 
 
@@ -56,12 +55,7 @@ class Holds:
         if not state.goes_first or not workers:
             return
 
-        if state.request.prefetch:
-            kind = _Kind.HANDOVER
-        elif state.attempts.used_quantum:
-            kind = _Kind.USED_QUANTUM
-        else:
-            kind = _Kind.INTERRUPTED
+        kind = _Kind.HANDOVER if state.request.prefetch else _Kind.INTERRUPTED
         self._by_request_id[state.request_id] = _Hold(kind, workers)
         self._counts.setdefault((state.request.tenant, kind), Counter()).update(workers)
 
@@ -84,9 +78,7 @@ class Holds:
             return set()
 
         kinds = [_Kind.INTERRUPTED]
-        if clock is None or not clock.is_starved:
-            kinds.append(_Kind.USED_QUANTUM)
-        if now_ms < state.submitted_ms + MAX_HANDOVER_HOLD_MS:
+        if now_ms < state.wait.first_held_ms + MAX_HANDOVER_HOLD_MS:
             kinds.append(_Kind.HANDOVER)
 
         workers: set[str] = set()

@@ -68,6 +68,7 @@ from itertools import count
 from segue.protocol.errors import ControllerBugError
 from segue.protocol.fences import Fence
 from segue.protocol.messages import (
+    QUANTUM_TOKENS,
     AssignmentId,
     Cancel,
     CancelledDelivery,
@@ -691,7 +692,8 @@ class RouterMachine:
             return
 
         closed_workers = self._holds.closed_workers(state, self._starvation.clock_of(state), self._now)
-        if closed_workers:
+        if closed_workers and any(plan.ranked[index].candidate.worker in closed_workers for index in plan.remaining):
+            state.wait.first_held_ms = min(state.wait.first_held_ms, self._now)
             plan.keep_candidates(lambda candidate: candidate.worker not in closed_workers)
 
         workers_seem_full = plan.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in plan.records)
@@ -869,7 +871,7 @@ class RouterMachine:
             # Tokens have arrived since the timer was set.
             self._renew_deadline(state, check_after_ms=PROGRESS_CHECK_MS)
             attempt = _active_attempt(state)
-            if state.delivered - attempt.resumed_at >= self.config.quantum_tokens and not attempt.success_reported:
+            if state.delivered - attempt.resumed_at >= QUANTUM_TOKENS and not attempt.success_reported:
                 self._report_success(state, attempt)
         elif deadline.is_timer_early:
             # The stream has stalled, but still has time.
@@ -928,9 +930,8 @@ class RouterMachine:
                 state.attempts.preempted = True
                 if delivered_by_attempt:
                     # Count as a new arrival. Otherwise answers that preempt each other would always be older than a
-                    # request that has never run. Only the oldest request can count as starved.
+                    # stream that still waits. Only the oldest request can count as starved.
                     state.wait.arrival = next(self._arrivals)
-                    state.attempts.used_quantum = delivered_by_attempt >= self.config.quantum_tokens
                 self._retry(state, retries.PREEMPTED, Outcome.PREEMPTED, "preempted for another request")
 
             case ResultStatus.FAILED:

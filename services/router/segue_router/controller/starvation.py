@@ -33,7 +33,6 @@ class StarvationClock:
     state: RequestState
     waiter: Waiter  # The request's queue entry when the clock started.
     started_ms: float
-    is_starved: bool = False  # Whether the timer has fired.
     reserved_on: str = ""  # The worker that was last asked for a reservation, if any.
     needs_reservation: bool = False  # Set each time that the timer fires, and cleared by the offer that asks for one.
 
@@ -44,7 +43,6 @@ class StarvationClock:
 
     def ask_for_reservation(self) -> SetTimer:
         """Make the request's next plan ask for a reservation, and return the timer after which that is repeated."""
-        self.is_starved = True
         self.needs_reservation = True
         return SetTimer(self.timer, _RENEWAL_INTERVAL_MS)
 

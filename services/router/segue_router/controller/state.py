@@ -183,7 +183,6 @@ class Attempts:
     first_usage: Usage | None = None  # The usage of `first_streamed`. The client's usage reports its cache hits.
     workers: tuple[str, ...] = ()  # The workers that have delivered tokens, in order.
     preempted: bool = False  # Whether a worker has preempted the request since its last token.
-    used_quantum: bool = False  # Whether it was preempted, since its last token, from an attempt of a whole quantum.
 
     def record_first_tokens(self, attempt: Attempt, delta: Delta, now_ms: float) -> None:
         """Record that the active attempt has begun to stream."""
@@ -193,7 +192,6 @@ class Attempts:
 
         self.fingerprint = attempt.candidate.fingerprint
         self.preempted = False
-        self.used_quantum = False
         if self.first_usage is None:
             self.first_streamed = attempt
             self.first_usage = delta.usage
@@ -282,6 +280,7 @@ class QueueWait:
     # Whether it has ever waited for a worker to start. That worker may need long for all such requests, so their wait
     # for its capacity has no limit.
     waited_for_worker: bool = False
+    first_held_ms: float = math.inf  # When a hold first kept it from one of its candidates.
     awaited_workers: tuple[str, ...] = ()  # From its latest plan, whether or not that had candidates.
 
 
@@ -484,7 +483,6 @@ class RequestState:
             reason=reason,
             process=process,
             prefetch=request.prefetch,
-            used_quantum=self.attempts.used_quantum,
         )
 
     def usage(self) -> Usage:

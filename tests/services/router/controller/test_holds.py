@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from segue.protocol.messages import (
-    QUANTUM_TOKENS,
     DeclineReason,
     GenerationRequest,
     Offer,
@@ -55,9 +54,9 @@ class Router(Driver):
         self.plans[name] = plan
         self.feed(events.CapacityFreed())
 
-    def begin_stream(self, tokens: int = 1, **fields: Any) -> Offer:
+    def begin_stream(self, **fields: Any) -> Offer:
         self.arrive("stream", fits_on("old"), **fields)
-        self.delta(tokens=[7] * tokens)
+        self.delta(tokens=[7])
         self.plans["stream"] = FULL
         return self.offer
 
@@ -132,15 +131,16 @@ def test_a_series_of_handovers_holds_a_request_back_only_for_a_few_seconds() -> 
     router.begin_stream()
     router.feed(DRAINING)
     router.arrive("new", fits_on("a"))
+    router.arrive("large", FULL)
     assert not router.offers_of("new")
 
     for now_ms in (2_000.0, MAX_HANDOVER_HOLD_MS):  # The first prefetch is cancelled, and then a second one queues.
         router.now = now_ms
         router.feed(DRAINING)
     assert router.machine.wait_reason("stream.prefetch-2") is WaitReason.CAPACITY
-    router.arrive("newer", fits_on("a"))
+    router.plans["large"] = fits_on("a")  # Its wait so far was not caused by a hold, and does not count.
     router.feed(events.CapacityFreed(slots=3))
-    assert router.offers_of("new") == ["a"] and not router.offers_of("newer")
+    assert router.offers_of("new") == ["a"] and not router.offers_of("large")
 
 
 def test_a_stream_holds_the_worker_on_which_its_prefetch_is_stopping() -> None:
@@ -155,10 +155,9 @@ def test_a_stream_holds_the_worker_on_which_its_prefetch_is_stopping() -> None:
     assert router.offers_of("new") == ["a"]
 
 
-@pytest.mark.parametrize(("tokens", "starved"), [(QUANTUM_TOKENS - 1, "stream"), (QUANTUM_TOKENS, "new")])
-def test_a_stream_becomes_starved_first_unless_it_has_used_its_quantum(tokens: int, starved: str) -> None:
+def test_a_stream_becomes_starved_before_an_older_new_request() -> None:
     router = Router()
-    offer = router.begin_stream(tokens)
+    offer = router.begin_stream()
     router.arrive("new", FULL)
     router.preempt(offer)
     router.replan("new", fits_on("a"))
@@ -166,8 +165,8 @@ def test_a_stream_becomes_starved_first_unless_it_has_used_its_quantum(tokens: i
 
     for name in ("stream", "new"):
         router.feed(events.RequestStarved(name, submission_id=1))
-    assert {plan.request_id for plan in router.all(effects.PlanRequested) if plan.reserve_if_declined} == {starved}
-    assert bool(router.offers_of("new")) == (starved == "new")
+    assert {plan.request_id for plan in router.all(effects.PlanRequested) if plan.reserve_if_declined} == {"stream"}
+    assert not router.offers_of("new")
 
 
 def test_a_hold_and_an_earlier_starvation_reservation_do_not_block_each_other() -> None:

@@ -138,14 +138,13 @@ def test_a_whole_quantum_counts_in_favour_of_its_worker_once() -> None:
         assert len(driver.all(AttemptJudged)) == judgements
 
 
-def test_an_answer_that_was_preempted_after_its_quantum_lets_a_waiting_request_become_starved() -> None:
+def test_an_answer_that_was_preempted_after_a_token_lets_a_waiting_stream_become_starved() -> None:
     driver = streaming()
-    relay(driver, QUANTUM_TOKENS)
-    driver.submit(request("waiting"), submission_id=2)
+    driver.submit(replace(request("waiting"), interrupted=True), submission_id=2)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="waiting")
     preempt(driver)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="r")
-    driver.submit(request("urgent", priority=-1), submission_id=3)
+    driver.submit(replace(request("urgent", priority=-1), interrupted=True), submission_id=3)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="urgent")
     driver.feed(events.RequestCancelled("urgent"))
     assert driver.last(effects.SetTimer).timer == effects.TimerId(effects.TimerKind.STARVED, "waiting", number=2)
