@@ -1,9 +1,12 @@
-"""Compare routing policies on a recorded or generated trace and simulated workers (support/traces/README.md)."""
+"""Compare routing policies on recorded or generated traces and simulated workers (support/traces/README.md)."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Sequence
+from dataclasses import astuple, fields
+from itertools import product
 from pathlib import Path
+from statistics import fmean
 from typing import Annotated
 
 import typer
@@ -11,11 +14,10 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.support.report import save_report
-from benchmarks.support.traces.comparison import Grid, GridResult, compare
-from benchmarks.support.traces.costs import ReportError, TierSet
-from benchmarks.support.traces.generator import DEFAULT_REQUESTS, SHAPES, generate_trace
-from benchmarks.support.traces.hit_rate import UNTIMED_POLICIES, HitRate, untimed_hit_rate
-from benchmarks.support.traces.replay import PolicyName, Summary
+from benchmarks.support.traces.comparison import Cell, CellResult, compare
+from benchmarks.support.traces.costs import GPU_SHAPES, SHAPES, ReportError, TierSet
+from benchmarks.support.traces.generator import DEFAULT_REQUESTS, WORKLOADS, generate_trace
+from benchmarks.support.traces.replay import POLICIES, Summary
 from benchmarks.support.traces.trace_file import TraceError, TraceRequest, read_trace
 from segue_cli.output import bar, print_json
 from tests.simulator.commands import outputs
@@ -25,20 +27,20 @@ app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
 @app.command()
 def trace(
-    source: Annotated[
-        str,
+    sources: Annotated[
+        list[str],
         typer.Argument(
-            metavar="FILE|chat|agent",
-            help="A recorded trace (JSON lines: timestamp, input_length, output_length, hash_ids), "
-            "or the shape of a trace to generate. Write ./chat for a file of that name.",
+            metavar="TRACE...",
+            help="A recorded trace (JSON lines: timestamp, input_length, output_length, hash_ids), or a workload to "
+            f"generate: {', '.join(WORKLOADS)}. Write ./chat for a file of that name.",
         ),
     ],
-    workers: Annotated[int, typer.Option(min=1, max=4_096, metavar="N", help="Number of simulated workers.")] = 8,
     policy: Annotated[
-        list[PolicyName] | None, typer.Option(help="Routing policy; repeatable.", show_default="all")
+        list[str] | None, typer.Option(help=f"One of {', '.join(POLICIES)}; repeatable.", show_default="all")
     ] = None,
-    tiers: Annotated[
-        list[TierSet] | None, typer.Option(help="Tiers that workers restore from; repeatable.", show_default="all")
+    shape: Annotated[
+        list[str] | None,
+        typer.Option(help=f"One of {', '.join(SHAPES)}; repeatable.", show_default=", ".join(GPU_SHAPES)),
     ] = None,
     load: Annotated[
         list[float] | None,
@@ -46,121 +48,131 @@ def trace(
             min=0.01,
             max=4.0,
             metavar="SHARE",
-            help="Share of capacity that round robin would use; repeatable.",
-            show_default="0.3, 0.6, 0.85, 1.1",
+            help="Share of the workers that the trace needs with full batches and no cache miss; repeatable.",
+            show_default="0.15, 0.6",
         ),
     ] = None,
-    error: Annotated[
-        list[ReportError] | None,
-        typer.Option(help="Error in the costs that workers report; repeatable.", show_default="redrawn, persistent"),
+    routers: Annotated[
+        list[int] | None,
+        typer.Option(min=1, max=64, metavar="N", help="Number of routers; repeatable.", show_default="1, 2"),
     ] = None,
+    tiers: Annotated[TierSet, typer.Option(help="Tiers that workers restore from.")] = TierSet.OBJECT,
+    error: Annotated[ReportError, typer.Option(help="Error in the costs that workers report.")] = ReportError.REDRAWN,
+    workers: Annotated[int, typer.Option(min=1, max=4_096, metavar="N", help="Number of simulated workers.")] = 8,
     seeds: Annotated[int, typer.Option(min=1, max=99, metavar="N", help="Report the median of N runs.")] = 3,
     limit: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            metavar="N",
-            help="Replay only the first N requests.",
-            show_default=f"all of a file, {DEFAULT_REQUESTS} of a shape",
-        ),
-    ] = None,
+        int, typer.Option(min=1, metavar="N", help="Replay the first N requests of each trace.")
+    ] = DEFAULT_REQUESTS,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document instead of tables.")] = False,
     plot: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE.png",
             callback=outputs.picture,
-            help="Plot TTFT distributions and each worker's work over time.",
+            help="For the first cell, plot the times of answers and each worker's requests.",
         ),
     ] = None,
 ) -> None:
-    """Replay a trace under each routing policy and report TTFT, cache hits and load balance."""
-    grid = Grid(
-        workers=workers,
-        policies=tuple(dict.fromkeys(policy or Grid.policies)),
-        tiers=tuple(dict.fromkeys(tiers or Grid.tiers)),
-        loads=tuple(dict.fromkeys(load or Grid.loads)),
-        errors=tuple(dict.fromkeys(error or Grid.errors)),
-        seeds=seeds,
-    )
-    trace_name = Path(source).name
+    """Replay traces under each routing policy, and report the time of whole answers, TTFT and load balance."""
+    policies = _known_names(policy or POLICIES, POLICIES, "--policy")
+    shapes = _known_names(shape or GPU_SHAPES, SHAPES, "--shape")
+    combinations = dict.fromkeys(product(sources, shapes, load or (0.15, 0.6), routers or (1, 2)))
+    cells = [Cell(*combination, tiers, error, workers) for combination in combinations]
     try:
-        requests = _load_requests(source, limit)
+        traces = {source: _load_requests(source, limit) for source in sources}
+        with bar(as_json) as progress:
+            task = progress.add_task("cells", total=len(cells), note="")
+            results = compare(traces, cells, policies, seeds, lambda: progress.advance(task))
     except (TraceError, OSError) as failure:
         Console(stderr=True).print(str(failure), style="red", markup=False, highlight=False)
         raise typer.Exit(2) from failure
-    with bar(as_json) as progress:
-        task = progress.add_task("replays", total=None, note="")
-        results = compare(requests, grid, lambda done, total: progress.update(task, completed=done, total=total))
-    hit_rates = {name: untimed_hit_rate(requests, name, workers) for name in UNTIMED_POLICIES}
-    document = _to_json(trace_name, results, hit_rates)
+
+    document = {
+        "settings": {"tiers": tiers.value, "error": error.value, "workers": workers, "seeds": seeds, "limit": limit},
+        "columns": [*(field.name for field in fields(Summary)), "lowest_seed_answer_ms", "highest_seed_answer_ms"],
+        "cells": [_cell_to_json(result) for result in results],
+    }
     save_report("trace_replay", document)
     if as_json:
         print_json(document)
     else:
-        _print_tables(results, hit_rates)
+        _print_tables(results)
     if plot is not None:
         from benchmarks.support.traces.plot import plot_trace  # Importing matplotlib is slow.
 
-        plot_trace(trace_name, requests, grid).savefig(plot, dpi=110)
+        plot_trace(cells[0], traces[cells[0].trace], policies).savefig(plot, dpi=110)
 
 
-def _load_requests(source: str, limit: int | None) -> list[TraceRequest]:
-    """Generate the shape that `source` names, or else read it as a file."""
-    if source in SHAPES:
-        return generate_trace(SHAPES[source], limit or DEFAULT_REQUESTS)
+def _known_names(names: Collection[str], known: Collection[str], flag: str) -> list[str]:
+    for name in names:
+        if name not in known:
+            raise typer.BadParameter(f"{name!r} is not one of {', '.join(known)}", param_hint=flag)
+    return list(dict.fromkeys(names))
+
+
+def _load_requests(source: str, limit: int) -> list[TraceRequest]:
+    """Generate the workload that `source` names, or else read it as a file."""
+    if source in WORKLOADS:
+        return generate_trace(WORKLOADS[source], limit)
     try:
         return read_trace(Path(source), limit)
     except FileNotFoundError as error:
-        raise TraceError(f"{source} does not exist: name a trace file, or a shape ({', '.join(SHAPES)})") from error
+        raise TraceError(f"{source} does not exist: name a trace file, or one of {', '.join(WORKLOADS)}") from error
 
 
-def _to_json(name: str, results: Sequence[GridResult], hit_rates: Mapping[str, HitRate]) -> dict[str, object]:
+def _cell_to_json(result: CellResult) -> dict[str, object]:
+    """Give each policy one row of the document's `columns`."""
+    rows = {}
+    for policy, runs in result.runs.items():
+        answers_ms = [run.answer_ms for run in runs]
+        values = (*astuple(result.median(policy)), min(answers_ms), max(answers_ms))
+        rows[policy] = [float(f"{value:.4g}") for value in values]
+    cell = result.cell
     return {
-        "trace": name,
-        "cells": [
-            {
-                "tiers": result.tiers.value,
-                "load": result.load,
-                "error": result.error.value,
-                "policies": {policy: _summary_to_json(summary) for policy, summary in result.policies.items()},
-            }
-            for result in results
-        ],
-        "untimed": {
-            policy: {"hit_rate": round(result.hit_rate, 4), "max_over_mean_work": round(result.max_over_mean_work, 4)}
-            for policy, result in hit_rates.items()
-        },
+        "trace": Path(cell.trace).name,
+        "shape": cell.shape,
+        "load": cell.load,
+        "routers": cell.routers,
+        "best_baseline": result.best_baseline,
+        "ratios": {name: round(ratio, 3) for name, ratio in result.ratios().items()},
+        "policies": rows,
     }
 
 
-def _summary_to_json(summary: Summary) -> dict[str, object]:
-    return {
-        "ttft_ms": {name: round(getattr(summary, name), 2) for name in ("mean", "p50", "p90", "p99")},
-        "hit_by_tier": {tier: round(share, 4) for tier, share in summary.hit_by_tier.items()},
-        "recomputed_tokens": int(summary.recomputed_tokens),
-        "max_over_mean_busy": round(summary.max_over_mean_busy, 4),
-        "max_over_mean_work": round(summary.max_over_mean_work, 4),
-        "decisions_per_s": round(summary.decisions_per_s),
-    }
-
-
-def _print_tables(results: Sequence[GridResult], hit_rates: Mapping[str, HitRate]) -> None:
-    console = Console(highlight=False)
+def _print_tables(results: Sequence[CellResult]) -> None:
+    console = Console(highlight=False, markup=False)
     for result in results:
-        table = Table("policy", box=None, header_style="bold")
-        for heading in ("mean", "p50", "p90", "p99", "hits", "max/mean busy"):
-            table.add_column(heading, justify="right", overflow="fold")
-        for policy, summary in result.policies.items():
-            times = [f"{value:,.0f}" for value in (summary.mean, summary.p50, summary.p90, summary.p99)]
-            hits = sum(summary.hit_by_tier.values())
-            table.add_row(policy.value, *times, f"{hits:.1%}", f"{summary.max_over_mean_busy:.2f}")
-        console.print(f"TTFT in ms: tiers {result.tiers.value}, load {result.load}, report error {result.error.value}")
-        console.print(table, "")
-    table = Table("policy", "block hit rate", "max/mean work", box=None, header_style="bold")
-    for name, untimed in hit_rates.items():
-        table.add_row(name, f"{untimed.hit_rate:.3f}", f"{untimed.max_over_mean_work:.2f}")
-    console.print("Untimed replay with one cache tier", table)
+        table = _table("policy", ("answer ms", "p99", "TTFT ms", "p99", "hits", "fetched GB", "busiest"))
+        for policy in result.runs:
+            summary = result.median(policy)
+            times_ms = (summary.answer_ms, summary.answer_p99_ms, summary.ttft_ms, summary.ttft_p99_ms)
+            table.add_row(
+                policy,
+                *(f"{time_ms:,.0f}" for time_ms in times_ms),
+                f"{summary.hit_rate:.0%}",
+                f"{summary.fetched_gb:,.0f}",
+                f"{summary.busiest_share:.0%}",
+            )
+        console.print(str(result.cell), table, "")
+
+    if not results[0].ratios():
+        return
+    by_trace: dict[str, list[CellResult]] = {}
+    for result in results:
+        by_trace.setdefault(result.cell.trace, []).append(result)
+    table = _table("trace", ("answer", "p99", "TTFT"))
+    for name, group in [*by_trace.items(), ("all", list(results))]:
+        columns = zip(*(result.ratios().values() for result in group), strict=True)
+        table.add_row(Path(name).name, *(f"{fmean(each):.2f} ({min(each):.2f}-{max(each):.2f})" for each in columns))
+    console.print("Segue divided by each cell's best baseline: the mean and range over the cells", table)
+
+
+def _table(name_heading: str, value_headings: Sequence[str]) -> Table:
+    table = Table(box=None, header_style="bold", collapse_padding=True)
+    table.add_column(name_heading, overflow="fold")
+    for heading in value_headings:
+        table.add_column(heading, justify="right", no_wrap=True)
+    return table
 
 
 def main() -> None:

@@ -203,8 +203,8 @@ RUNS = {
         {"TOOL_TIME_RANGE_S": (0.1, 0.2)},
     ),
     "trace_replay": SmallRun(
-        "chat --limit 20 --policy segue --tiers local --load 0.6 --error none --seeds 1",
-        ("cells", 0, "policies", "segue", "ttft_ms", "mean"),
+        "chat --limit 20 --policy segue --shape 8b --load 0.6 --routers 1 --seeds 1",
+        ("cells", 0, "policies", "segue", 0),
     ),
     # This benchmark would start vLLM four times, so one echo cluster stands in for both of its servers.
     "vllm_engine": SmallRun(

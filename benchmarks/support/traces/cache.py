@@ -1,11 +1,9 @@
-"""The KV cache of a simulated worker: inclusive LRU tiers of trace blocks.
-
-Only reusable blocks count against capacity. The pages of running requests are not modelled.
-"""
+"""The KV cache of a simulated worker: inclusive LRU tiers of trace blocks."""
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from bisect import bisect_left
+from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -20,23 +18,22 @@ class CacheChanges:
     evicted: tuple[int, ...] = ()
 
 
-NO_CHANGES = CacheChanges()
-
-
 class BlockCache:
     """One tier: an LRU set of block ids that records its changes."""
 
     def __init__(self, capacity: float) -> None:
         self._capacity = capacity
         self._blocks: OrderedDict[int, None] = OrderedDict()
-        self._changed: dict[int, None] = {}
+        self._changed: list[int] = []  # Each block that has entered or left, oldest first.
+        self._read_up_to: Counter[int] = Counter()  # Each reader's position in that list.
 
     def __contains__(self, block: int) -> bool:
         return block in self._blocks
 
     def matched_blocks(self, blocks: Sequence[int]) -> int:
         """Return how many leading blocks of a prompt are cached."""
-        return next((index for index, block in enumerate(blocks) if block not in self._blocks), len(blocks))
+        # `touch` keeps a block for at least as long as any block after it, so the cached ones come first.
+        return bisect_left(blocks, True, key=lambda block: block not in self._blocks)
 
     def touch(self, blocks: Sequence[int]) -> None:
         """Insert or refresh a prompt's blocks so that its end is evicted before its beginning."""
@@ -44,19 +41,42 @@ class BlockCache:
             if block in self._blocks:
                 self._blocks.move_to_end(block)
             else:
-                self._blocks[block] = self._changed[block] = None
+                self._blocks[block] = None
+                self._changed.append(block)
         while len(self._blocks) > self._capacity:
             block, _ = self._blocks.popitem(last=False)
-            self._changed[block] = None
+            self._changed.append(block)
 
-    def take_changes(self) -> CacheChanges:
-        """Return the changes since the previous call."""
-        if not self._changed:
-            return NO_CHANGES
-        changed = self._changed
-        self._changed = {}
+    def take_changes(self, reader: int = 0) -> CacheChanges:
+        """Return the changes since the previous call for the same reader."""
+        changed = dict.fromkeys(self._changed[self._read_up_to[reader] :])
+        self._read_up_to[reader] = len(self._changed)
         added = tuple(block for block in changed if block in self._blocks)
         return CacheChanges(added, tuple(block for block in changed if block not in self._blocks))
+
+
+class BlocksInUse:
+    """The blocks of a set of requests. A block that several of them share counts once."""
+
+    def __init__(self) -> None:
+        self._references: Counter[int] = Counter()
+
+    def __len__(self) -> int:
+        return len(self._references)
+
+    def size_with(self, blocks: Sequence[int]) -> int:
+        """Return the number of blocks that would be in use with one more prompt."""
+        shared = bisect_left(blocks, True, key=lambda block: block not in self._references)
+        return len(self) + len(blocks) - shared
+
+    def add(self, blocks: Sequence[int]) -> None:
+        self._references.update(blocks)
+
+    def remove(self, blocks: Sequence[int]) -> None:
+        for block in blocks:
+            self._references[block] -= 1
+            if not self._references[block]:
+                self._references.pop(block)
 
 
 class TieredCache:

@@ -1,89 +1,89 @@
-"""Replay a trace for every combination of tier set, load, report error, policy and seed, using all cores.
-
-The load is the share of the workers' capacity that round robin would use. The report error says how the costs in
-workers' heartbeats deviate from their true costs.
-"""
+"""Replay traces under every policy, in every cell of a grid, and compare Segue with the best baseline."""
 
 from __future__ import annotations
 
 import multiprocessing
-import statistics
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ProcessPoolExecutor, as_completed
-from dataclasses import dataclass, fields
-from itertools import product
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import astuple, dataclass
+from statistics import median
 
-from benchmarks.support.traces.cluster import ReplayConfig
-from benchmarks.support.traces.costs import ReportError, TierSet
-from benchmarks.support.traces.replay import PolicyName, Summary, replay, scale_to_load, summarize
+from benchmarks.support.traces.cluster import FinishedJob
+from benchmarks.support.traces.costs import SHAPES, ReportError, TierSet
+from benchmarks.support.traces.policies.base import ReplayConfig
+from benchmarks.support.traces.replay import SEGUE, Summary, replay, scale_to_load, summarize
 from benchmarks.support.traces.trace_file import TraceRequest
 
-_WARMUP_SHARE = 0.25
-
 
 @dataclass(frozen=True)
-class Grid:
-    """The values to combine. `seeds` is the number of runs of each combination."""
+class Cell:
+    """The conditions under which policies are compared."""
 
-    workers: int = 8
-    policies: tuple[PolicyName, ...] = tuple(PolicyName)
-    tiers: tuple[TierSet, ...] = tuple(TierSet)
-    loads: tuple[float, ...] = (0.3, 0.6, 0.85, 1.1)
-    errors: tuple[ReportError, ...] = (ReportError.REDRAWN, ReportError.PERSISTENT)
-    seeds: int = 3
-
-
-@dataclass(frozen=True)
-class GridResult:
-    """The result for one tier set, load and report error: each policy's median over the seeds."""
-
-    tiers: TierSet
+    trace: str
+    shape: str
     load: float
+    routers: int
+    tiers: TierSet
     error: ReportError
-    policies: dict[PolicyName, Summary]
+    workers: int
+
+    def __str__(self) -> str:
+        fleet = f"{self.shape}, load {self.load}, routers {self.routers}"
+        return f"{self.trace}: {fleet}, tiers {self.tiers.value}, error {self.error.value}"
+
+    def replay(self, requests: Sequence[TraceRequest], policy: str, seed: int) -> list[FinishedJob]:
+        costs = SHAPES[self.shape]
+        config = ReplayConfig(policy, self.tiers, self.error, seed, self.workers, self.routers, costs)
+        return replay(scale_to_load(requests, self.load, costs, self.workers), config)
 
 
-def warmup_requests(error: ReportError, requests: int) -> int:
-    """Return how many leading requests to leave out of the statistics, so that a persistent error can be learned."""
-    return int(_WARMUP_SHARE * requests) if error is ReportError.PERSISTENT else 0
+@dataclass(frozen=True)
+class CellResult:
+    """One cell's runs: for each policy, a summary of each seed."""
 
+    cell: Cell
+    runs: dict[str, list[Summary]]
 
-def compare(requests: Sequence[TraceRequest], grid: Grid, on_progress: Callable[[int, int], None]) -> list[GridResult]:
-    """Run the whole grid. `on_progress` receives the number of finished replays and their total."""
-    runs: dict[tuple[TierSet, float, ReportError, PolicyName], list[Future[Summary]]] = {}
-    with ProcessPoolExecutor(mp_context=multiprocessing.get_context("spawn")) as pool:
-        scaled = {
-            (tiers, load): pool.submit(scale_to_load, requests, load, tiers, grid.workers)
-            for tiers, load in product(grid.tiers, grid.loads)
+    def median(self, policy: str) -> Summary:
+        """Take the median of each statistic separately."""
+        return Summary(*map(median, zip(*map(astuple, self.runs[policy]), strict=True)))
+
+    @property
+    def best_baseline(self) -> str | None:
+        """The baseline with the lowest mean time of an answer."""
+        baselines = [policy for policy in self.runs if policy != SEGUE]
+        return min(baselines, key=lambda policy: self.median(policy).answer_ms, default=None)
+
+    def ratios(self) -> dict[str, float]:
+        """Return Segue's times divided by those of the best baseline, or nothing unless both have run."""
+        if SEGUE not in self.runs or self.best_baseline is None:
+            return {}
+        segue = self.median(SEGUE)
+        best = self.median(self.best_baseline)
+        return {
+            "answer": segue.answer_ms / best.answer_ms,
+            "answer_p99": segue.answer_p99_ms / best.answer_p99_ms,
+            "ttft": segue.ttft_ms / best.ttft_ms,
         }
-        for tiers, load, error, policy in product(grid.tiers, grid.loads, grid.errors, grid.policies):
-            warmup = warmup_requests(error, len(requests))
-            futures = runs[tiers, load, error, policy] = []
-            # Round robin does not depend on the seed.
-            for seed in range(1 if policy is PolicyName.ROUND_ROBIN else grid.seeds):
-                config = ReplayConfig(policy, tiers, error, seed, grid.workers, warmup_requests=warmup)
-                futures.append(pool.submit(_run, scaled[tiers, load].result(), config))
-        pending = [future for futures in runs.values() for future in futures]
-        for done, _ in enumerate(as_completed(pending), 1):
-            on_progress(done, len(pending))
-    medians = {key: _median([future.result() for future in futures]) for key, futures in runs.items()}
-    return [
-        GridResult(tiers, load, error, {policy: medians[tiers, load, error, policy] for policy in grid.policies})
-        for tiers, load, error in product(grid.tiers, grid.loads, grid.errors)
-    ]
 
 
-def _run(requests: Sequence[TraceRequest], config: ReplayConfig) -> Summary:
-    return summarize(replay(requests, config))
+def compare(
+    traces: Mapping[str, Sequence[TraceRequest]],
+    cells: Sequence[Cell],
+    policies: Sequence[str],
+    seeds: int,
+    on_cell_done: Callable[[], None],
+) -> list[CellResult]:
+    """Run all cells, on all cores."""
+    with ProcessPoolExecutor(mp_context=multiprocessing.get_context("spawn")) as pool:
+        futures = [pool.submit(_run_cell, cell, traces[cell.trace], policies, seeds) for cell in cells]
+        for future in futures:
+            future.add_done_callback(lambda _: on_cell_done())
+        return [future.result() for future in futures]
 
 
-def _median(summaries: Sequence[Summary]) -> Summary:
-    """Take the median of each statistic separately."""
-    tiers = sorted({tier for summary in summaries for tier in summary.hit_by_tier})
-    hits = {tier: statistics.median(summary.hit_by_tier.get(tier, 0.0) for summary in summaries) for tier in tiers}
-    values = {
-        field.name: statistics.median(getattr(summary, field.name) for summary in summaries)
-        for field in fields(Summary)
-        if field.name != "hit_by_tier"
-    }
-    return Summary(**values, hit_by_tier=hits)
+def _run_cell(cell: Cell, requests: Sequence[TraceRequest], policies: Sequence[str], seeds: int) -> CellResult:
+    runs = {}
+    for policy in policies:
+        runs[policy] = [summarize(cell.replay(requests, policy, seed), SHAPES[cell.shape]) for seed in range(seeds)]
+    return CellResult(cell, runs)

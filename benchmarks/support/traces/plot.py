@@ -1,7 +1,4 @@
-"""The figure of `trace_replay --plot`: TTFT distributions, and a heat map of work per worker for each policy.
-
-The report error says how the costs that simulated workers report deviate from their true costs.
-"""
+"""The figure of `trace_replay --plot`: the times of answers, and a heat map of each policy's running requests."""
 
 from __future__ import annotations
 
@@ -9,49 +6,46 @@ from collections.abc import Sequence
 
 from matplotlib.figure import Figure
 
-from benchmarks.support.traces.cluster import ReplayConfig
-from benchmarks.support.traces.comparison import Grid, warmup_requests
-from benchmarks.support.traces.replay import replay, scale_to_load
+from benchmarks.support.traces.cluster import FinishedJob
+from benchmarks.support.traces.comparison import Cell
 from benchmarks.support.traces.trace_file import TraceRequest
 
-_BINS = 60
-_MAX_LOAD = 0.85
+_SAMPLES = 100
 
 
-def plot_trace(name: str, requests: Sequence[TraceRequest], grid: Grid) -> Figure:
-    """Plot one seed of the grid's first tier set and report error, at its highest load below saturation."""
-    tiers = grid.tiers[0]
-    error = grid.errors[0]
-    load = max((load for load in grid.loads if load <= _MAX_LOAD), default=grid.loads[0])
-    requests = scale_to_load(requests, load, tiers, grid.workers)
-    warmup = warmup_requests(error, len(requests))
-    start_ms = requests[warmup].arrival_ms
-    bin_ms = max(1.0, (requests[-1].arrival_ms - start_ms) / _BINS)
-    left_s = (start_ms - requests[0].arrival_ms) / 1_000
-    extent = (left_s, left_s + (_BINS + 1) * bin_ms / 1_000, grid.workers, 0)
+def plot_trace(cell: Cell, requests: Sequence[TraceRequest], policies: Sequence[str]) -> Figure:
+    """Plot the first seed of one cell."""
+    runs = {policy: cell.replay(requests, policy, seed=0) for policy in policies}
+    jobs = [result.job for results in runs.values() for result in results]
+    start_ms = min(job.request.arrival_ms for job in jobs)
+    duration_ms = max(job.finished_ms for job in jobs) - start_ms
+    times_ms = [start_ms + duration_ms * sample / _SAMPLES for sample in range(_SAMPLES)]
+    running = {policy: _running_requests(results, cell.workers, times_ms) for policy, results in runs.items()}
+    most_running = max(max(row) for rows in running.values() for row in rows)
 
-    heights = [1.5] + [1.0] * len(grid.policies)
+    heights = [1.5] + [1.0] * len(policies)
     figure = Figure(figsize=(9, 1.5 + 1.6 * sum(heights)), layout="constrained")
     distribution, *heat_maps = figure.subplots(len(heights), 1, height_ratios=heights)
-    for policy, axis in zip(grid.policies, heat_maps, strict=True):
-        results = replay(requests, ReplayConfig(policy, tiers, error, 0, grid.workers)).finished
-        distribution.ecdf([result.ttft_ms for result in results if result.job.index >= warmup], label=policy)
-        work = [[0.0] * (_BINS + 1) for _ in range(grid.workers)]
-        for result in results:
-            # The heat map is cut by time, so that a worker still busy with warm-up requests does not look idle.
-            if result.job.started_ms >= start_ms:
-                column = min(_BINS, int((result.job.started_ms - start_ms) / bin_ms))
-                work[result.worker][column] += result.work_ms / bin_ms
-        axis.imshow(work, aspect="auto", interpolation="nearest", vmin=0.0, vmax=2.0, cmap="viridis", extent=extent)
+    extent = (0, duration_ms / 1_000, cell.workers, 0)
+    for policy, axis in zip(policies, heat_maps, strict=True):
+        distribution.ecdf([result.answer_ms for result in runs[policy]], label=policy)
+        axis.imshow(running[policy], aspect="auto", interpolation="nearest", vmin=0, vmax=most_running, extent=extent)
         axis.set_ylabel(policy, fontsize=8)
         axis.set_yticks([])
 
-    figure.colorbar(
-        heat_maps[-1].images[0], ax=heat_maps, extend="max", aspect=10 * len(heat_maps), label="work started, ms per ms"
-    )
-    heat_maps[-1].set_xlabel("seconds since the first arrival; one row per worker; the last column includes later work")
-    note = f", after {warmup} warm-up requests" if warmup else ""
-    distribution.set_title(f"{name}: {tiers.value}, load {load}, {error.value} error{note}", fontsize=9)
-    distribution.set(xscale="log", xlabel="time to first token, ms", ylabel="share of requests")
+    figure.colorbar(heat_maps[-1].images[0], ax=heat_maps, aspect=10 * len(heat_maps), label="requests on the worker")
+    heat_maps[-1].set_xlabel("seconds since the first arrival; one row per worker")
+    distribution.set_title(str(cell), fontsize=9)
+    distribution.set(xscale="log", xlabel="time to the last token, ms", ylabel="share of requests")
     distribution.legend(fontsize=8)
     return figure
+
+
+def _running_requests(results: Sequence[FinishedJob], workers: int, times_ms: Sequence[float]) -> list[list[int]]:
+    """Return the number of each worker's requests at each of the times."""
+    counts = [[0] * len(times_ms) for _ in range(workers)]
+    for result in results:
+        for column, time_ms in enumerate(times_ms):
+            if result.job.arrived_ms <= time_ms < result.job.finished_ms:
+                counts[result.worker][column] += 1
+    return counts

@@ -5,18 +5,16 @@ A decision record lists the candidates, best first (`ranked`), and the attempts.
 
 It goes by these fields:
 
-- A candidate's `penalty_ms` charges it for delaying other requests with a prefill that another candidate avoids. The
-  router ranks by the score `ttft_ms + penalty_ms`.
+- A candidate's score is `ttft_ms + decode_ms + interference_ms + copy_ms`. The lowest score wins.
 - `pruned` counts the workers that were not ranked, by reason. The reason `not-preferred` means that the router
   considered only the worker that had just computed the same input.
 - `avoid` names the workers that were ranked last, because they had recently failed this request.
-- `spread` is set if slower candidates counted as tied, to spread a burst of requests that share a prefix.
 """
 
 from __future__ import annotations
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
-from segue_cli.decisions.records import decline_name, has_prediction, outcome_name, tier_name
+from segue_cli.decisions.records import decline_name, has_prediction, outcome_name, score_ms, tier_name
 from segue_router.routing.pick import tie_limit_ms
 
 _PLACES = {
@@ -50,7 +48,7 @@ def explain(record: decisions_pb2.DecisionRecord) -> list[str]:
 
 
 def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) -> str:
-    """Return one sentence on why `chosen` got the first offer."""
+    """Say why `chosen` got the first offer."""
     worker = chosen.worker
 
     # First come the cases in which the router compared no workers.
@@ -61,26 +59,35 @@ def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) 
     others = [candidate for candidate in record.ranked if candidate.worker != worker]
     if others and not any(map(has_prediction, others)):
         return f"{worker} took over the stream from {others[0].worker}, which was draining."
-    if not others and all(candidate.tier == common_pb2.TIER_GPU for candidate in record.ranked):
-        return f"{worker} was the only candidate with the prefix on its device, so the router looked no further."
     if not others:
         return f"{worker} was the only worker that the router ranked."
 
-    # Compare with the fastest other worker. Predictions up to `tie_limit_ms` of the best one count as equal.
-    rival = min(others, key=lambda candidate: candidate.ttft_ms)
-    times = f"{chosen.ttft_ms:,.0f} ms against {rival.ttft_ms:,.0f} ms on {rival.worker}"
-    if rival.ttft_ms > tie_limit_ms(chosen.ttft_ms):
-        return f"{worker} had the lowest predicted TTFT: {times}."
+    # Compare with the best other worker. Scores up to `tie_limit_ms` of the best one count as equal.
+    rivals = [candidate for candidate in others if has_prediction(candidate)]
+    rival = min(rivals, key=score_ms)
+    scores = f"{score_ms(chosen):,.0f} ms against {score_ms(rival):,.0f} ms on {rival.worker}"
+    if score_ms(rival) > tie_limit_ms(score_ms(chosen)):
+        reason = f"{worker} had the lowest score: {scores}."
+        fastest = min(rivals, key=lambda candidate: candidate.ttft_ms)
+        if fastest.ttft_ms < chosen.ttft_ms:
+            return f"{reason} {_deciding_term(chosen, fastest)}"
+        return reason
 
-    # The rival was about as fast or faster, so something else decided.
-    chosen_score_ms = chosen.ttft_ms + chosen.penalty_ms
-    rival_score_ms = rival.ttft_ms + rival.penalty_ms
-    if rival_score_ms > tie_limit_ms(chosen_score_ms):
-        return f"{worker} was chosen because a longer prefill would delay other requests on {rival.worker} ({times})."
+    # The rival's score was about as low or lower, so something else decided.
+    detail = f"score {scores}"
     if rival.worker in record.avoid and worker not in record.avoid:
-        return f"{worker} was chosen because {rival.worker} had just failed this request ({times})."
+        return f"{worker} was chosen because {rival.worker} had just failed this request ({detail})."
     if record.ranked[0].worker != worker:
-        return f"{worker} was chosen because {record.ranked[0].worker} could no longer take the offer ({times})."
-    if record.spread:
-        return f"{worker} was chosen to spread a burst of requests that share a prefix ({times})."
-    return f"{worker} won a tie ({times}). Ties go to the longest prefix on the device, then by a hash."
+        return f"{worker} was chosen because {record.ranked[0].worker} could no longer take the offer ({detail})."
+    return f"{worker} won a tie ({detail}). Ties go to the longest prefix on the device, then by a hash."
+
+
+def _deciding_term(chosen: common_pb2.Candidate, fastest: common_pb2.Candidate) -> str:
+    """Name the term in which the candidate with the lowest TTFT lost the most against `chosen`."""
+    excess_ms = {
+        "decode": fastest.decode_ms - chosen.decode_ms,
+        "interference": fastest.interference_ms - chosen.interference_ms,
+        "copy": fastest.copy_ms - chosen.copy_ms,
+    }
+    term = max(excess_ms, key=lambda name: excess_ms[name])
+    return f"{fastest.worker} had a lower predicted TTFT, but its {term} term was {excess_ms[term]:,.0f} ms higher."

@@ -108,7 +108,7 @@ def show(
     plan: Plan = 0,
     as_json: Json = False,
 ) -> None:
-    """Show a request's attempts and the predicted TTFT of every candidate."""
+    """Show a request's attempts and the predicted TTFT and score of every candidate."""
     records = _request_records(cluster.catalog(), request, plan)
     if as_json:
         print_json([to_json(record) for record in records])

@@ -7,7 +7,6 @@ A decision record describes one plan. protos/segue/v1/decisions.proto explains a
     resumed_at       The number of generated tokens that were delivered before this plan.
     facts_revision   The etcd revision of the chunk lookup, or 0 if the router used only its cached catalog entries.
     avoid            The workers that were ranked last, because they had recently failed this request.
-    spread           Whether slower candidates counted as tied, to spread a burst of requests that share a prefix.
 """
 
 from __future__ import annotations
@@ -69,6 +68,11 @@ def has_prediction(candidate: common_pb2.Candidate) -> bool:
     return candidate.ttft_ms > 0
 
 
+def score_ms(candidate: common_pb2.Candidate) -> float:
+    """Return the value by which the router ranked this candidate, lowest first."""
+    return candidate.ttft_ms + candidate.decode_ms + candidate.interference_ms + candidate.copy_ms
+
+
 def parse_reason(name: str) -> ReasonFilter:
     """Parse `--reason`, which names an attempt's outcome or a worker's reason to decline. Empty text matches any.
 
@@ -126,7 +130,6 @@ def to_json(record: decisions_pb2.DecisionRecord) -> dict[str, Any]:
         "resumed_at": record.resumed_at,
         "facts_revision": record.facts_revision,
         "avoid": list(record.avoid),
-        "spread": record.spread,
         "attempts": [_attempt_to_json(attempt) for attempt in record.attempts],
         "ranked": [_candidate_to_json(candidate) for candidate in record.ranked],
         "pruned": {pruned.reason: pruned.count for pruned in record.pruned},
@@ -157,4 +160,4 @@ def _attempt_to_json(attempt: decisions_pb2.DecisionAttempt) -> dict[str, Any]:
 
 def _candidate_to_json(candidate: common_pb2.Candidate) -> dict[str, Any]:
     row = {field.name: getattr(candidate, field.name) for field in candidate.DESCRIPTOR.fields}
-    return row | {"tier": tier_name(candidate)}
+    return row | {"tier": tier_name(candidate), "score_ms": score_ms(candidate)}

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from segue.contracts.v1 import decisions_pb2
-from segue_cli.decisions.records import decline_name, format_time, has_prediction, outcome_name, tier_name
+from segue_cli.decisions.records import decline_name, format_time, has_prediction, outcome_name, score_ms, tier_name
 from segue_cli.output import tier_label
 
 _MAX_UNWRAPPED_ID_CHARS = 41  # A longer id would squeeze the other columns.
@@ -41,7 +41,7 @@ def print_list(records: Iterable[decisions_pb2.DecisionRecord]) -> None:
 
 
 def print_decision(record: decisions_pb2.DecisionRecord) -> None:
-    """Print one decision: a summary, the measured attempts, and the predictions for all ranked candidates.
+    """Print one decision: a summary, the measured attempts, and the TTFTs and scores of all ranked candidates.
 
     "load" is the time to bring the cached prefix into host memory, not a measure of how busy the worker is.
     """
@@ -50,9 +50,8 @@ def print_decision(record: decisions_pb2.DecisionRecord) -> None:
     console.print("\nAttempts (measured, ms)", _attempts(record))
     console.print("\nCandidates, best first (predicted, ms; → marks an attempt)", _candidates(record))
     console.print("TTFT = max(queue, load) + restore + prefill + first")
-    if any(candidate.penalty_ms for candidate in record.ranked):
-        penalties = ", ".join(str(candidate.penalty_ms) for candidate in record.ranked)
-        console.print(f"Penalties for recomputing a prefix, added to each TTFT above: {penalties}")
+    console.print("\nScores of the same candidates (ms; lower is better)", _scores(record))
+    console.print("score = TTFT + decode + interference + copy")
     console.print()
 
 
@@ -103,6 +102,20 @@ def _candidates(record: decisions_pb2.DecisionRecord) -> Table:
             tier_label(tier_name(candidate)),
             str(candidate.cached_tokens),
             *(f"{value:.1f}" if has_prediction(candidate) else "-" for value in (*terms_ms, candidate.ttft_ms)),
+        )
+    return table
+
+
+def _scores(record: decisions_pb2.DecisionRecord) -> Table:
+    table = _table(["", "worker"], ["tier", "TTFT", "decode", "interference", "copy", "score"])
+    markers = {attempt.choice: f"→{attempt.attempt}" for attempt in record.attempts}
+    for index, candidate in enumerate(record.ranked):
+        terms_ms = (candidate.ttft_ms, candidate.decode_ms, candidate.interference_ms, candidate.copy_ms)
+        table.add_row(
+            markers.get(index, ""),
+            candidate.worker,
+            tier_label(tier_name(candidate)),
+            *(f"{value:.1f}" if has_prediction(candidate) else "-" for value in (*terms_ms, score_ms(candidate))),
         )
     return table
 

@@ -360,7 +360,9 @@ class Candidate:
     needed_pages: int = 0  # The pages that the request needs on this worker.
     max_context: int = 0
     prefix_hash: str = ""  # The hash of the cached prefix's last chunk, or empty.
-    penalty_ms: int = 0  # A charge for delaying the worker's other requests with a prefill.
+    decode_ms: float = 0.0  # The slower decoding beside the worker's other sequences.
+    interference_ms: float = 0.0  # The charge for stalling them with this prefill and restore.
+    copy_ms: float = 0.0  # The price of a prefix that another device has. Negative if later requests will repay it.
 
     @property
     def process(self) -> Process:
@@ -370,7 +372,7 @@ class Candidate:
     @property
     def score_ms(self) -> float:
         """The value by which candidates are ranked, lowest first."""
-        return self.ttft_ms + self.penalty_ms
+        return self.ttft_ms + self.decode_ms + self.interference_ms + self.copy_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -494,6 +496,7 @@ class Load:
     starvation_reservations: tuple[StarvationReservation, ...] = ()
     background_tenants: tuple[str, ...] = ()  # The `tenant_tag` of each tenant with preemptible background work.
     headroom_tokens: int = 0  # Available KV cache that offers cannot get, because accepted answers will grow into it.
+    context_tokens: int = 0  # The input of all active assignments, and their output so far.
 
 
 @dataclass(frozen=True, slots=True)
@@ -653,6 +656,7 @@ class Heartbeat:
             expects at least an equal share of the capacity that comes free.
         engine_timeout_ms: The time after which the worker fails a stalled attempt, or 0 if it is not reported.
         engine_silence_ms: How long the remote engine's server has failed to respond, or 0.
+        ranks: The data-parallel ranks among which its sequences are divided, or 0 if it is not reported.
     """
 
     worker: str
@@ -679,6 +683,7 @@ class Heartbeat:
     routers: int = 0
     engine_timeout_ms: int = 0
     engine_silence_ms: int = 0
+    ranks: int = 0
 
 
 @dataclass(frozen=True, slots=True)

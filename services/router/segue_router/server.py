@@ -89,7 +89,7 @@ class Router:
 
         # Worker connections. `fleet` is routing's view of the live workers, which `monitor` updates from their
         # heartbeats. `workers` owns the pool of tunnels to them, and `worker_routes` indexes the routes on these.
-        fleet = Fleet(settings.routing_config(), _log_suspension)
+        fleet = Fleet(on_suspension=_log_suspension)
         codec = TunnelCodec()
         self.worker_routes = Registry()
         self.monitor = WorkerMonitor(settings.discovery_config(), fleet, codec, self.machine, feed)

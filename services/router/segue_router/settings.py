@@ -9,7 +9,7 @@ from pydantic import Field, field_validator
 
 from segue.service.settings import Address, Addresses, Group, ServiceSettings
 from segue_router.controller.config import RouterConfig
-from segue_router.routing.config import ROUTING_CONFIG, DiscoveryConfig, FactConfig, RoutingConfig
+from segue_router.routing.config import DiscoveryConfig, FactConfig
 from segue_router.tunnel_pool.core.policy import PoolPolicy
 
 QUEUEING = Group("Admission and queueing")
@@ -62,11 +62,6 @@ class RouterSettings(ServiceSettings):
     fact_cache_size: Annotated[int, ROUTING] = Field(
         200_000, ge=0, description="Capacity of the LRU cache of catalog chunk entries"
     )
-    prefix_copies: Annotated[int, ROUTING] = Field(
-        ROUTING_CONFIG.prefix_copies,
-        ge=1,
-        description="Workers that each prefill the common prefix of a burst of requests, if fetching it is slow",
-    )
 
     offer_timeout_ms: Annotated[float, FAILURES] = Field(
         500.0, ge=1, le=60_000, description="Maximum wait for a worker's reply before trying the next candidate, in ms"
@@ -95,10 +90,6 @@ class RouterSettings(ServiceSettings):
             max_queue_wait_ms=self.max_queue_wait_s * 1_000,
             tenant_weights=tuple(_parse_tenant_weights(self.tenant_weights).items()),
         )
-
-    def routing_config(self) -> RoutingConfig:
-        """Return the routing parameters."""
-        return RoutingConfig(prefix_copies=self.prefix_copies)
 
     def discovery_config(self) -> DiscoveryConfig:
         """Return the parameters of worker discovery."""

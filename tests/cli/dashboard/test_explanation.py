@@ -20,7 +20,7 @@ def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> decisions
 @pytest.mark.parametrize(
     ("record", "reason"),
     [
-        (decision([50, 900, 400]), "w0 had the lowest predicted TTFT: 50 ms against 400 ms on w2."),
+        (decision([50, 900, 400]), "w0 had the lowest score: 50 ms against 400 ms on w2."),
         (decision([51, 50]), "w0 won a tie"),
         (decision([50]), "w0 was the only worker"),
         (decision([50], pruned=[{"reason": "not-preferred", "count": 1}]), "w0 had just computed this input"),
@@ -28,23 +28,34 @@ def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> decisions
         (decision([50, 0], avoid=["w1"]), "w0 took over the stream from w1, which was draining."),
         (decision([0, 0]), "w0 got the first offer without a predicted TTFT."),
         (decision([50, 900], choice=1), "w1 was chosen because w0 could no longer take the offer"),
-        (decision([90, 50], spread=True), "w0 was chosen to spread a burst"),
+        (decision([50, 400, 0]), "w0 had the lowest score: 50 ms against 400 ms on w1."),
     ],
 )
 def test_reason(record: decisions_pb2.DecisionRecord, reason: str) -> None:
     assert explain(record)[0].startswith(reason)
 
 
-def test_a_penalty_is_named_as_the_reason() -> None:
+@pytest.mark.parametrize("term", ["decode", "interference", "copy"])
+def test_the_term_that_outweighed_a_lower_ttft_is_named(term: str) -> None:
+    record = decision([900, 1_000, 500])
+    setattr(record.ranked[2], f"{term}_ms", 800)
+    assert explain(record)[0] == (
+        "w0 had the lowest score: 900 ms against 1,000 ms on w1. "
+        f"w2 had a lower predicted TTFT, but its {term} term was 800 ms higher."
+    )
+
+
+def test_a_negative_copy_term_can_decide() -> None:
     record = decision([900, 500])
-    record.ranked[1].penalty_ms = 800
-    assert "would delay other requests on w1" in explain(record)[0]
+    record.ranked[0].copy_ms = -700
+    record.ranked[1].decode_ms = 100
+    assert explain(record)[0].endswith("its copy term was 700 ms higher.")
 
 
-def test_a_plan_of_only_device_hits_is_recognized() -> None:
-    record = decision([50])
-    record.ranked[0].tier = common_pb2.TIER_GPU
-    assert "only candidate with the prefix on its device" in explain(record)[0]
+def test_no_term_is_named_if_the_winner_also_had_the_lowest_ttft() -> None:
+    record = decision([50, 400])
+    record.ranked[1].decode_ms = 100
+    assert explain(record)[0] == "w0 had the lowest score: 50 ms against 500 ms on w1."
 
 
 def test_cached_prefix_and_a_decline_are_described() -> None:

@@ -82,6 +82,7 @@ async def test_show_prints_every_term_of_every_candidate(cli: Cli, records: list
     (document,) = await cli.json("show r0")
     for row, candidate in zip(document["ranked"], records[0].ranked, strict=True):
         assert all(row[field.name] == value for field, value in candidate.ListFields() if field.name != "tier")
+        assert row["score_ms"] == row["ttft_ms"] + row["decode_ms"] + row["interference_ms"] + row["copy_ms"]
     assert [attempt["measured_ttft_ms"] for attempt in document["attempts"]] == [None, 11.0]
     text = await cli.text("show r0")
     assert "→1" in text and "→2" in text and "revision 5" in text

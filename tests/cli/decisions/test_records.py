@@ -43,11 +43,13 @@ def test_tables_fit_80_columns_without_cutting_anything(
     for candidate in record.ranked:
         candidate.worker = "segue-worker-12"
     record.ranked[-1].queue_ms = record.ranked[-1].ttft_ms = 12_345.0
+    record.ranked[-1].MergeFrom(common_pb2.Candidate(decode_ms=30_000, interference_ms=20_000, copy_ms=-10_000))
     tables.print_list([record])
     tables.print_decision(record)
     text = capsys.readouterr().out
     assert max(map(len, text.splitlines())) <= 80 and "…" not in text
     assert text.count(record.request_id) == 2 and "[/not markup]" in text
-    # The name is in the list's row, and in each row of the two tables of the decision.
-    assert text.count("segue-worker-12") == 1 + len(record.attempts) + len(record.ranked)
+    # The name is in the list's row, and in each row of the three tables of the decision.
+    assert text.count("segue-worker-12") == 1 + len(record.attempts) + 2 * len(record.ranked)
+    assert "12345.0 30000.0 20000.0 -10000.0 52345.0" in " ".join(text.split())
     assert all(f"{candidate.ttft_ms:.1f}" in text for candidate in record.ranked)

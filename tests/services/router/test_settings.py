@@ -34,9 +34,3 @@ async def test_queued_tenants_are_served_by_tenant_weight(weights: tuple[str, ..
                 await stream.completed(tokens=4)
             await harness.wait_idle()
     assert served[:8].count("gold") == share
-
-
-async def test_routing_settings_reach_the_fleet() -> None:
-    async with running(prefix_copies=3) as harness:
-        config = harness.router.monitor.fleet.config
-    assert config.prefix_copies == 3

@@ -182,8 +182,6 @@ class Settings:
     expiry_ms: float = 2_000.0
     offer_timeout_ms: float = 200.0
     max_inflight_offers: int = 8
-    prefix_copies: int = 2
-    coalesce_min_prefill_ms: float = 100.0
     max_attempts: int = 6
     max_queue_size: int = 64
     max_queue_wait_ms: float = 15_000.0

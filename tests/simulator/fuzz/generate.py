@@ -131,8 +131,6 @@ def _settings(rng: random.Random, large_cache: bool) -> Settings:
         tokens_per_delta=rng.choice((1, 1, 2, 3, 0)),
         offer_timeout_ms=rng.choice((40.0, 100.0, 200.0)),
         max_inflight_offers=rng.choice((1, 1, 2, 8)),
-        prefix_copies=rng.choice((1, 1, 2)),
-        coalesce_min_prefill_ms=rng.choice((20.0, 60.0, 300.0)),
         max_queue_size=rng.choice((1, 2, 8, 64)),
         max_attempts=rng.choice((3, 6)),
         starved_ms=rng.choice((10.0, 100.0, 2_000.0)),

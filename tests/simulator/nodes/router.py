@@ -45,7 +45,7 @@ from segue_router.controller.effects import (
 from segue_router.controller.machine import RouterMachine
 from segue_router.controller.output import Output
 from segue_router.routing import discovery
-from segue_router.routing.config import DiscoveryConfig, RoutingConfig
+from segue_router.routing.config import DiscoveryConfig
 from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue_router.routing.fleet import Fleet, LeavingWorkers
 from segue_router.routing.plan import Plan
@@ -86,11 +86,7 @@ class RouterNode(SimulatedProcess):
             DiscoveryConfig(settings.expiry_ms, unresponsive_ms=settings.unresponsive_ms)
         )
         self.registry.rejected = coverage.rejections
-        self.fleet = Fleet(
-            RoutingConfig(
-                prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms
-            )
-        )
+        self.fleet = Fleet()
 
         self.planner = Planner(self, self.fleet, self._deliver_plan)
         self.checker = RouterChecker(self.machine, self.env.requests, settings.always_fits)

@@ -1,1 +1,1 @@
-"""Routing policies for trace replay: the interface (`base`), Segue's own routing (`segue`) and five `baselines`."""
+"""Routing policies for trace replay: the interface (`base`), Segue's own routing (`segue`) and the `baselines`."""

@@ -3,55 +3,50 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from benchmarks.support.traces.cache import NO_CHANGES, CacheChanges
-from benchmarks.support.traces.trace_file import TraceRequest
-from benchmarks.support.traces.worker import Job
+from benchmarks.support.traces.cache import ClusterStorage
+from benchmarks.support.traces.costs import DEFAULT_COSTS, Costs, ReportError, TierSet
+from benchmarks.support.traces.worker import Job, Worker
 
 
-@dataclass(frozen=True, slots=True)
-class ErrorFactors:
-    """The factors by which a worker's reported costs differ from its true costs."""
+@dataclass(frozen=True)
+class ReplayConfig:
+    """The parameters of one replay."""
 
-    queue: float = 1.0
-    prefill: float = 1.0
-    decode: float = 1.0
-    restore: float = 1.0
+    policy: str
+    tiers: TierSet = TierSet.OBJECT
+    error: ReportError = ReportError.REDRAWN
+    seed: int = 0
+    workers: int = 8
+    routers: int = 1
+    costs: Costs = DEFAULT_COSTS
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerReport:
-    """A simulated worker's heartbeat.
+@dataclass(frozen=True)
+class Environment:
+    """The true state of a replay. A policy reads only the parts that its real counterpart could know."""
 
-    Attributes:
-        worker: The worker's index.
-        queue_ms: The wait that a new job would have.
-        active: Jobs in the batch.
-        device: Changes to the device cache since the previous report; `ram` and `ssd` likewise.
-        inflight: Blocks that newly arrived jobs will compute, each with the ms until it is ready.
-        errors: Factors that a policy must apply to every cost that it uses.
-    """
-
-    worker: int
-    queue_ms: float = 0.0
-    active: int = 0
-    device: CacheChanges = NO_CHANGES
-    ram: CacheChanges = NO_CHANGES
-    ssd: CacheChanges = NO_CHANGES
-    inflight: tuple[tuple[int, float], ...] = ()
-    errors: ErrorFactors = ErrorFactors()
+    config: ReplayConfig
+    workers: Sequence[Worker]
+    storage: ClusterStorage
 
 
 class Policy(ABC):
-    """Chooses a worker for each request. It knows its own choices at once and the workers' state with a delay."""
+    """One router, which chooses a worker for each of its requests. Workers and routers are named by their indexes."""
+
+    def __init__(self, environment: Environment, router: int) -> None:
+        self.config = environment.config
+        self.workers = environment.workers
+        self.router = router
 
     @abstractmethod
-    def choose(self, index: int, request: TraceRequest, now_ms: float) -> int:
-        """Return the index of the worker for the request at this position in the trace."""
+    def choose(self, job: Job, now_ms: float) -> int | None:
+        """Return the job's worker, or None to keep the job at the router until some request has ended."""
 
-    def on_report(self, report: WorkerReport, now_ms: float) -> None:  # noqa: B027 - an optional hook
-        """Receive a worker's delayed heartbeat."""
+    def on_heartbeat(self, worker: int, now_ms: float) -> None:  # noqa: B027 - an optional hook
+        """Read a worker's state, at a time at which Segue's router would get a heartbeat."""
 
     def on_finished(self, worker: int, job: Job, now_ms: float) -> None:  # noqa: B027 - an optional hook
-        """Receive a finished job with its timings."""
+        """Receive one of this router's finished jobs, with its timings."""

@@ -10,6 +10,14 @@ const TRIES = 8; // By default, a router writes a record within 5 s of the reque
 const TIERS = { ...SOURCES, gpu: SOURCES.device, inflight: "Running prefill" };
 // The parts of a TTFT, by their color class in style.css.
 const PHASES = { wait: "queue or load", restore: "restore", prefill: "prefill", first: "first step" };
+// The score and its terms, by their field in a candidate.
+const SCORE_COLUMNS = {
+  ttft_ms: "TTFT",
+  decode_ms: "+ Decode",
+  interference_ms: "+ Interference",
+  copy_ms: "+ Copy",
+  score_ms: "= Score, ms",
+};
 
 let chosen = null; // The latest call of `showDecision`, as { requestId }.
 
@@ -81,7 +89,17 @@ function measuredRows(record) {
   });
 }
 
-/** Render one decision record: its explanation, and bars that compare the measured and predicted TTFTs. */
+/** Return a table of each candidate's score and its terms. */
+function scoreTable(record) {
+  const columns = [["Worker"], ...Object.values(SCORE_COLUMNS).map((heading) => [heading, "number"])];
+  const cells = record.ranked.map((candidate) => [
+    candidate.cached_tokens ? `${candidate.worker} · ${TIERS[candidate.tier]}` : candidate.worker,
+    ...Object.keys(SCORE_COLUMNS).map((field) => (candidate.ttft_ms ? count(candidate[field]) : "–")),
+  ]);
+  return table(columns, cells);
+}
+
+/** Render one decision record: its explanation, the scores, and bars that compare measured and predicted TTFTs. */
 function renderPlan(record, { withHeading }) {
   const rows = [...measuredRows(record), ...predictedRows(record)];
   const longestMs = Math.max(...rows.map((row) => row.ttft_ms));
@@ -99,6 +117,7 @@ function renderPlan(record, { withHeading }) {
     {},
     withHeading ? html("h3", {}, `${clock(record.decided_ms)}, after ${count(record.resumed_at)} output tokens`) : [],
     html("p", { class: "explanation" }, record.explanation.join(" ")),
+    scoreTable(record),
     table(columns, cells),
     html("p", { class: "muted" }, Object.entries(PHASES).map(([color, label]) => legend(color, label))),
     pruned ? html("p", { class: "muted" }, `Candidates left out: ${pruned}`) : [],

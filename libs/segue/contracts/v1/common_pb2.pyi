@@ -247,7 +247,7 @@ class PromptLogprobs(_message.Message):
     def __init__(self, logprobs: _Optional[_Iterable[float]] = ..., top_ids: _Optional[_Iterable[int]] = ..., top_logprobs: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Candidate(_message.Message):
-    __slots__ = ("worker", "epoch", "fingerprint", "tier", "cached_tokens", "cached_bytes", "queue_ms", "load_ms", "restore_ms", "compute_tokens", "prefill_ms_per_token", "first_token_ms", "ttft_ms", "correction", "page_tokens", "free_pages", "evictable_pages", "needed_pages", "max_context", "prefix_hash", "penalty_ms")
+    __slots__ = ("worker", "epoch", "fingerprint", "tier", "cached_tokens", "cached_bytes", "queue_ms", "load_ms", "restore_ms", "compute_tokens", "prefill_ms_per_token", "first_token_ms", "ttft_ms", "correction", "page_tokens", "free_pages", "evictable_pages", "needed_pages", "max_context", "prefix_hash", "decode_ms", "interference_ms", "copy_ms")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
@@ -268,7 +268,9 @@ class Candidate(_message.Message):
     NEEDED_PAGES_FIELD_NUMBER: _ClassVar[int]
     MAX_CONTEXT_FIELD_NUMBER: _ClassVar[int]
     PREFIX_HASH_FIELD_NUMBER: _ClassVar[int]
-    PENALTY_MS_FIELD_NUMBER: _ClassVar[int]
+    DECODE_MS_FIELD_NUMBER: _ClassVar[int]
+    INTERFERENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    COPY_MS_FIELD_NUMBER: _ClassVar[int]
     worker: str
     epoch: int
     fingerprint: str
@@ -289,5 +291,7 @@ class Candidate(_message.Message):
     needed_pages: int
     max_context: int
     prefix_hash: str
-    penalty_ms: int
-    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., fingerprint: _Optional[str] = ..., tier: _Optional[_Union[Tier, str]] = ..., cached_tokens: _Optional[int] = ..., cached_bytes: _Optional[int] = ..., queue_ms: _Optional[float] = ..., load_ms: _Optional[float] = ..., restore_ms: _Optional[float] = ..., compute_tokens: _Optional[int] = ..., prefill_ms_per_token: _Optional[float] = ..., first_token_ms: _Optional[float] = ..., ttft_ms: _Optional[float] = ..., correction: _Optional[float] = ..., page_tokens: _Optional[int] = ..., free_pages: _Optional[int] = ..., evictable_pages: _Optional[int] = ..., needed_pages: _Optional[int] = ..., max_context: _Optional[int] = ..., prefix_hash: _Optional[str] = ..., penalty_ms: _Optional[int] = ...) -> None: ...
+    decode_ms: float
+    interference_ms: float
+    copy_ms: float
+    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., fingerprint: _Optional[str] = ..., tier: _Optional[_Union[Tier, str]] = ..., cached_tokens: _Optional[int] = ..., cached_bytes: _Optional[int] = ..., queue_ms: _Optional[float] = ..., load_ms: _Optional[float] = ..., restore_ms: _Optional[float] = ..., compute_tokens: _Optional[int] = ..., prefill_ms_per_token: _Optional[float] = ..., first_token_ms: _Optional[float] = ..., ttft_ms: _Optional[float] = ..., correction: _Optional[float] = ..., page_tokens: _Optional[int] = ..., free_pages: _Optional[int] = ..., evictable_pages: _Optional[int] = ..., needed_pages: _Optional[int] = ..., max_context: _Optional[int] = ..., prefix_hash: _Optional[str] = ..., decode_ms: _Optional[float] = ..., interference_ms: _Optional[float] = ..., copy_ms: _Optional[float] = ...) -> None: ...

@@ -95,7 +95,7 @@ class OfferReply(_message.Message):
     def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., accepted: _Optional[bool] = ..., reason: _Optional[_Union[_common_pb2.DeclineReason, str]] = ..., detail: _Optional[str] = ..., load: _Optional[_Union[Load, _Mapping]] = ...) -> None: ...
 
 class Load(_message.Message):
-    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "starvation_reservations", "background_tenants", "headroom_tokens")
+    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "starvation_reservations", "background_tenants", "headroom_tokens", "context_tokens")
     QUEUE_MS_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     DECODING_FIELD_NUMBER: _ClassVar[int]
@@ -106,6 +106,7 @@ class Load(_message.Message):
     STARVATION_RESERVATIONS_FIELD_NUMBER: _ClassVar[int]
     BACKGROUND_TENANTS_FIELD_NUMBER: _ClassVar[int]
     HEADROOM_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CONTEXT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     queue_ms: float
     active: int
     decoding: int
@@ -116,7 +117,8 @@ class Load(_message.Message):
     starvation_reservations: _containers.RepeatedCompositeFieldContainer[StarvationReservation]
     background_tenants: _containers.RepeatedScalarFieldContainer[str]
     headroom_tokens: int
-    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., starvation_reservations: _Optional[_Iterable[_Union[StarvationReservation, _Mapping]]] = ..., background_tenants: _Optional[_Iterable[str]] = ..., headroom_tokens: _Optional[int] = ...) -> None: ...
+    context_tokens: int
+    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., starvation_reservations: _Optional[_Iterable[_Union[StarvationReservation, _Mapping]]] = ..., background_tenants: _Optional[_Iterable[str]] = ..., headroom_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ...) -> None: ...
 
 class StarvationReservation(_message.Message):
     __slots__ = ("request_id", "tenant", "priority", "all_tenants", "spare_tokens")
@@ -253,7 +255,7 @@ class TierCost(_message.Message):
     def __init__(self, tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., latency_ms: _Optional[float] = ..., bytes_per_ms: _Optional[float] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("worker", "epoch", "sequence", "repeats", "draining", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens", "tokenizer", "held", "held_reset", "routers", "engine_timeout_ms", "engine_silence_ms")
+    __slots__ = ("worker", "epoch", "sequence", "repeats", "draining", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens", "tokenizer", "held", "held_reset", "routers", "engine_timeout_ms", "engine_silence_ms", "ranks")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -278,6 +280,7 @@ class Heartbeat(_message.Message):
     ROUTERS_FIELD_NUMBER: _ClassVar[int]
     ENGINE_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENGINE_SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    RANKS_FIELD_NUMBER: _ClassVar[int]
     worker: str
     epoch: int
     sequence: int
@@ -302,7 +305,8 @@ class Heartbeat(_message.Message):
     routers: int
     engine_timeout_ms: int
     engine_silence_ms: int
-    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., repeats: _Optional[int] = ..., draining: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ..., tokenizer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[HeldObjects, _Mapping]]] = ..., held_reset: _Optional[bool] = ..., routers: _Optional[int] = ..., engine_timeout_ms: _Optional[int] = ..., engine_silence_ms: _Optional[int] = ...) -> None: ...
+    ranks: int
+    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., repeats: _Optional[int] = ..., draining: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ..., tokenizer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[HeldObjects, _Mapping]]] = ..., held_reset: _Optional[bool] = ..., routers: _Optional[int] = ..., engine_timeout_ms: _Optional[int] = ..., engine_silence_ms: _Optional[int] = ..., ranks: _Optional[int] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
     __slots__ = ()

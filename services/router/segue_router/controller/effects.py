@@ -28,7 +28,6 @@ from segue_router.controller.events import DeadlineReached, OfferTimedOut, Reque
 from segue_router.controller.fair_queue import WaitReason
 from segue_router.controller.output import Output
 from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
-from segue_router.routing.plan import DEFAULT_TIEBREAK, TieBreak
 from segue_router.routing.suspects import Suspect
 
 
@@ -119,7 +118,6 @@ class Decision:
     attempts: tuple[AttemptRecord, ...]
     avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
     revision: int = 0  # Catalog revision of the chunk lookup, or 0 if only cached entries were used.
-    tiebreak: TieBreak = DEFAULT_TIEBREAK  # How candidates with nearly equal scores were ordered.
     prefetch: bool = False  # Whether the request is the prefetch of a handover.
 
 

@@ -157,7 +157,8 @@ class Attempt:
         # Use the number of tokens that were really prefilled, if the worker has reported it. A worker can reuse more
         # than the plan assumed, and its prefill would then look faster than it is.
         computed_tokens = self.usage.computed_tokens or self.candidate.compute_tokens
-        return AttemptMeasured(self.assignment, replace(self.candidate, compute_tokens=computed_tokens), timings)
+        candidate = replace(self.candidate, compute_tokens=computed_tokens)
+        return AttemptMeasured(self.assignment, candidate, timings, self.usage.generated_tokens)
 
 
 def _tier_used(planned: Tier, usage: Usage) -> Tier:
@@ -519,6 +520,5 @@ class RequestState:
             attempts=tuple(plan.records),
             avoid=plan.avoid,
             revision=plan.source.revision,
-            tiebreak=plan.source.tiebreak,
             prefetch=self.request.prefetch,
         )

@@ -32,9 +32,6 @@ _OUTCOMES: dict[Outcome, decisions_pb2.AttemptOutcome] = {
 def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2.DecisionRecord:
     """Build the record of a decision that `router` made at Unix time `decided_ms`, in milliseconds."""
     chosen = decision.ranked[decision.attempts[-1].choice].candidate
-    # To spread a burst of requests that share a prefix, routing changes which candidates count as tied with the best.
-    # Only then does it set either of these fields.
-    was_spread = bool(decision.tiebreak.window_ms or decision.tiebreak.min_cached_tokens)
     record = decisions_pb2.DecisionRecord(
         request_id=decision.request_id,
         plan_id=decision.plan_id,
@@ -47,7 +44,6 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2
         resumed_at=decision.resumed_at,
         facts_revision=decision.revision,  # The etcd revision of the chunk lookup, or 0 if only the cache was used.
         avoid=decision.avoid,  # The workers that ranked last because they had recently failed the request.
-        spread=was_spread,
     )
 
     for option in decision.ranked:

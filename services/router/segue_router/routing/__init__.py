@@ -1,13 +1,13 @@
-"""Routing: choose the worker and cached prefix with the lowest predicted time to first token (TTFT).
+"""Routing: choose the worker and cached prefix with which a request and those beside it finish soonest.
 
 `steps.plan_steps` is the entry point. It asks its caller for the catalog's entries when they could change the result,
 and calls `planner.plan_request`, which runs this pipeline and returns a `plan.Plan`:
 
 1. `match` finds how much of the prompt's KV cache each worker holds.
 2. `filters` removes the workers that cannot run the request. Add a new hard constraint there.
-3. `score` predicts TTFT for a shortlist of workers. The formula is `score.predict_ttft_ms`, and `restore` supplies the
-   time to load a prefix from RAM, SSD, peers or S3.
-4. `pick` orders the candidates and breaks near ties. `bursts` spreads requests that share a new prefix.
+3. `score` has the formula by which workers are compared. `shortlist` estimates it for all of them, and `candidates`
+   computes it for the best few. `restore` supplies the time to load a prefix from RAM, SSD, peers or S3.
+4. `pick` orders the candidates and breaks near ties.
 5. `demand` estimates the request's device time, from which the router predicts queue waits.
 
 Three kinds of request get special treatment:
@@ -22,7 +22,6 @@ The pipeline reads a `fleet.Fleet`, the router's view of its workers, which cont
 - `tier_index`: the chunks in their RAM and on their SSDs.
 - `calibration`: their measured speed.
 - `suspension`: the workers that fail too many requests to get more.
-- `active_bursts`: the workers that recent requests with a shared new prefix have gone to.
 
 The fleet is updated by `discovery`, from heartbeats, and by `feedback`, from the router's own offers. `fact_cache`
 caches catalog lookups, and `config` lists the parameters.

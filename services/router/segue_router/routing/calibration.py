@@ -1,4 +1,4 @@
-"""Turn the costs that workers report into the costs with which routing predicts TTFT.
+"""Turn the costs that workers report into the costs with which routing scores them.
 
 Workers measure their own speed and send it in heartbeats. It is adjusted as follows (docs/routing.md, "Calibration"):
 
@@ -7,7 +7,7 @@ Workers measure their own speed and send it in heartbeats. It is adjusted as fol
 - Some noise remains, so prefill rates close to the workers' median are treated as equal (`snap_to_median`).
 - Round trips and bookkeeping appear in no rate, so they are learned as a fixed time (`OverheadEstimator`).
 
-`Fleet` keeps a `CostModel` for each worker and one `OverheadEstimator`. It updates them, and `score` reads them.
+No worker knows how long an answer will be, so that is learned from recent answers (`AnswerLengths`).
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ from collections.abc import Mapping, Sequence
 from statistics import median, median_low
 from typing import NamedTuple, TypeVar
 
+from cachetools import LRUCache
+
 from segue.continuation.chunking import Chunking
-from segue.protocol.messages import Candidate, Heartbeat, Tier, TierCost, Timings
+from segue.protocol.messages import Candidate, GenerationRequest, Heartbeat, Tier, TierCost, Timings
 from segue.protocol.restore_costs import extrapolate_prefill
 
 RESTORE_TIERS = (Tier.RAM, Tier.SSD, Tier.PEER, Tier.OBJECT)
@@ -39,6 +41,9 @@ _OUTLIER_RATIO = 3.0  # A measured prefill counts as at most this multiple of it
 _OVERHEAD_SAMPLES = 15  # The overhead is the median of this many recent errors.
 _OVERHEAD_MAX_AGE = 256  # A tier's samples are dropped after this many newer samples from the model's other tiers.
 _MAX_OVERHEADS = 512  # Pairs of a model and a tier. Each rollout leaves some behind.
+_DEFAULT_ANSWER_TOKENS = 256.0
+_ANSWER_SMOOTHING_FACTOR = 0.02  # The mean length covers about the last fifty answers.
+_MAX_VARIANTS = 512
 
 _Key = TypeVar("_Key")
 
@@ -49,11 +54,13 @@ class CostModel:
     Attributes:
         prefill_correction: Measured prefill time divided by the time that the worker's reports implied.
         source_tiers: The tiers that the worker can restore from, cheapest first.
+        shortest_step_ms: Its shortest decode step at any batch size, which hardly depends on its load.
     """
 
     def __init__(self) -> None:
         self.prefill_correction = 1.0
         self.source_tiers: list[Tier] = []
+        self.shortest_step_ms = 0.0
         self._reports = 0
         self._prefill: dict[int, float] = {}  # maximum prompt length -> ms per token
         self._longest_prefill = 0  # The longest prompt, in tokens, for which the worker has reported a rate.
@@ -103,6 +110,7 @@ class CostModel:
         self._prefill = _blend(self._prefill, prefill, factor)
         self._longest_prefill = max(prefill, default=0)
         self._decode = _blend(self._decode, decode, factor)
+        self.shortest_step_ms = min(self._decode.values(), default=0.0)
         self._latency_ms = _blend(self._latency_ms, latency_ms, factor)
         self._ms_per_byte = _blend(self._ms_per_byte, ms_per_byte, factor)
         # Heartbeats report the copy to the device as the cost of the GPU tier.
@@ -128,18 +136,37 @@ class CostModel:
         self.prefill_correction = min(high, max(low, self._measured_ms / self._uncorrected_ms))
 
 
-def snap_to_median(rates: Sequence[float]) -> list[float]:
-    """Replace every rate that is within `SNAP_TOLERANCE` of the median by the median.
+def snap_to_median(rates: Sequence[float], tolerance: float) -> list[float]:
+    """Replace every rate that is within the fraction `tolerance` of the median by the median.
 
     Among identical idle workers, the one whose estimate is lowest by chance would otherwise get every long prompt.
 
-    >>> snap_to_median([0.97, 1.0, 1.05, 0.5, 2.0])
+    >>> snap_to_median([0.97, 1.0, 1.05, 0.5, 2.0], tolerance=0.1)
     [1.0, 1.0, 1.0, 0.5, 2.0]
     """
     typical = median(rates)
-    low = typical * (1 - SNAP_TOLERANCE)
-    high = typical * (1 + SNAP_TOLERANCE)
+    low = typical * (1 - tolerance)
+    high = typical * (1 + tolerance)
     return [typical if low <= rate <= high else rate for rate in rates]
+
+
+class AnswerLengths:
+    """The mean length of each model variant's recent answers. `max_new_tokens` is often the whole context."""
+
+    def __init__(self) -> None:
+        self._mean_tokens: LRUCache[str, float] = LRUCache(_MAX_VARIANTS)
+
+    def decode_steps(self, request: GenerationRequest, fingerprint: str) -> float:
+        """Return the steps to expect after the first token. A prefetch stands for the stream that will follow it."""
+        mean_tokens = self._mean_tokens.get(fingerprint, _DEFAULT_ANSWER_TOKENS)
+        tokens = mean_tokens if request.prefetch else min(mean_tokens, request.max_new_tokens)
+        return max(0.0, tokens - 1)
+
+    def learn(self, fingerprint: str, generated_tokens: int) -> None:
+        """Record a completed answer. One that has not decoded, such as a prompt's score, says nothing about others."""
+        if generated_tokens > 1:
+            mean_tokens = self._mean_tokens.get(fingerprint, _DEFAULT_ANSWER_TOKENS)
+            self._mean_tokens[fingerprint] = mean_tokens + _ANSWER_SMOOTHING_FACTOR * (generated_tokens - mean_tokens)
 
 
 class _ModelTier(NamedTuple):

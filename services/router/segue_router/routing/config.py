@@ -7,25 +7,17 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class RoutingConfig:
-    """Parameters of routing. A burst is a run of requests that share a long prefix which is not cached yet.
+    """Parameters of routing.
 
     Attributes:
         shortlist_size: Workers per model variant that are scored exactly.
         max_ranked: Candidates kept in a plan.
         settle_ms: A heartbeat received this long after an offer was accepted is assumed to include that assignment.
-        prefix_copies: Workers that share a burst if its prefix cannot be fetched quickly. Each prefills it.
-        coalesce_min_prefill_ms: The rules for bursts apply only to a prefix that takes this long to prefill.
-        burst_min_requests: Requests of a burst that are routed by TTFT alone. Later ones are spread over workers.
-        burst_window_ms: How long a prefix counts as new after it is first sent to a worker.
     """
 
     shortlist_size: int = 12
     max_ranked: int = 16
     settle_ms: float = 10.0
-    prefix_copies: int = 2
-    coalesce_min_prefill_ms: float = 100.0
-    burst_min_requests: int = 8
-    burst_window_ms: float = 5_000.0
 
 
 @dataclass(frozen=True, slots=True)

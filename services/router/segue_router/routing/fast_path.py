@@ -3,7 +3,7 @@
 `steps.plan_steps` tries this before a full plan. When a worker has most of a prompt in device pages, copies in other
 tiers can change the decision in only two ways:
 
-1. Another worker could restore that prefix before the first worker's queue clears. `device_prefix` rules this out.
+1. Another worker could get a better score by restoring that prefix. `device_prefix` rules this out.
 2. S3 could have more of the prompt than the device. `rest_is_new` rules this out for a typical turn. Otherwise the
    router asks the catalog about one chunk.
 
@@ -19,13 +19,15 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from segue.protocol.messages import GenerationRequest, Tier
-from segue_router.routing.fleet import Fleet
-from segue_router.routing.match import HashedPrompt, Prefix, page_prefixes
+from segue.protocol.restore_costs import remote_read_ms
+from segue_router.routing.fleet import Fleet, WorkerView
+from segue_router.routing.match import NO_PREFIX, HashedPrompt, Prefix, match_whole_chunks, page_prefixes
 from segue_router.routing.pick import rank
 from segue_router.routing.plan import Plan
 from segue_router.routing.planner import plan_request
+from segue_router.routing.score import LongestPrefix, WorkerTerms, score, worker_terms
 
-_IDLE_QUEUE_MS = 50.0  # Moving a prefix to another worker is not worth saving a shorter wait.
+_MIN_GAIN_MS = 50.0  # Moving a prefix to another worker is not worth a smaller gain.
 # These two bound what is prefilled needlessly if `rest_is_new` is wrong.
 _MAX_NEW_TOKENS = 4_096
 _MAX_NEW_SHARE = 0.25
@@ -37,7 +39,7 @@ def device_prefix(
     """Return the length of the longest prefix in a usable worker's device pages, or 0 if a full plan is needed.
 
     A full plan is needed if that prefix is less than half of the prompt, or if its workers are so busy that another
-    worker could restore it sooner.
+    worker might get a better score by restoring it.
     """
     chain = prompt.chain
     views = fleet.views()
@@ -63,10 +65,9 @@ def device_prefix(
     if not longest.tokens or longest.tokens < request.max_cached_tokens // 2:
         return 0
 
-    queue_ms = min(views[worker].queue_ms(now_ms) for worker in holders(longest.hash))
-    if queue_ms <= _IDLE_QUEUE_MS or queue_ms <= _restore_elsewhere_ms(prompt, whole_chunks, fleet, now_ms):
-        return longest.tokens
-    return 0
+    if _may_score_better_elsewhere(request, prompt, longest, set(holders(longest.hash)), fleet, now_ms):
+        return 0
+    return longest.tokens
 
 
 def rest_is_new(request: GenerationRequest, prompt: HashedPrompt, fleet: Fleet, device_tokens: int) -> bool:
@@ -100,11 +101,7 @@ def plan_on_device(
         start = tokens - tokens % prompt.chain.chunking.chunk_tokens
         if tokens:
             min_tokens[prompt.model.fingerprint] = start
-        # Once enough recent requests share a new prefix (a burst), later ones are spread over other workers. Such a
-        # worker may have to restore the whole prefix, so the request needs a full search.
-        burst = fleet.bursts.find(prompt.chain.chunks, now_ms)
-        may_spread = burst is not None and len(burst.workers) > fleet.config.burst_min_requests
-        narrowed.append(prompt if may_spread else replace(prompt, stored_from=start))
+        narrowed.append(replace(prompt, stored_from=start))
     plan = plan_request(request, narrowed, fleet, now_ms, avoid)
 
     # Keep the candidates that have, on their device, all whole chunks of the longest prefix.
@@ -116,31 +113,78 @@ def plan_on_device(
             hits[candidate] = option
 
     # Removing candidates can move the edge of the near tie, so the hits are ranked again.
-    ranked = rank(request.request_id, list(hits), avoid, plan.tiebreak)
+    ranked = rank(request.request_id, list(hits), avoid, plan.prefix_key)
     if not ranked or ranked[0] != plan.ranked[0].candidate:
         return None
     return replace(plan, ranked=tuple(hits[hit] for hit in ranked), is_fast_path=True)
 
 
-def _restore_elsewhere_ms(prompt: HashedPrompt, prefix: Prefix, fleet: Fleet, now_ms: float) -> float:
-    """Estimate how soon a worker without the prefix on its device could have restored it, if S3 had all of it."""
-    size = 0
-    for group in prompt.model.groups:
-        tokens = min(prefix.tokens, group.window) if group.window else prefix.tokens
-        size += group.stored_bytes(tokens)
+def _may_score_better_elsewhere(
+    request: GenerationRequest,
+    prompt: HashedPrompt,
+    prefix: Prefix,
+    holders: Collection[str],
+    fleet: Fleet,
+    now_ms: float,
+) -> bool:
+    """Return whether a worker could beat the `holders` of a device prefix by restoring it, if S3 had all of it."""
+    views = fleet.views()
+    if any(not views[worker].batch_size and views[worker].queue_ms(now_ms) <= _MIN_GAIN_MS for worker in holders):
+        return False
 
-    on_device = fleet.prefix_index.in_gpu(prefix.hash)
-    locations = fleet.tier_index.find(prefix.hash)
-    holders = set[str]().union(*fleet.tier_index.holders(locations).values())  # They have it in RAM or on SSD.
-    remote_tiers = (Tier.PEER, Tier.OBJECT) if holders else (Tier.OBJECT,)
+    fingerprint = prompt.model.fingerprint
+    usable = [
+        view
+        for view in views.values()
+        if view.worker in holders or (fingerprint in view.heartbeat.models and fleet.takes_requests(view))
+    ]
+    workers = worker_terms(usable, request, fleet.answer_lengths.decode_steps(request, fingerprint), now_ms)
+    longest = LongestPrefix(prefix.tokens, prefix.tokens, prefix.hash, fleet.prefix_index.expected_uses(prefix.hash))
 
-    soonest_ms = float("inf")
-    for worker, view in fleet.views().items():
-        if worker in on_device or prompt.model.fingerprint not in view.heartbeat.models:
-            continue
-        # Be optimistic: a holder reads from its cheapest tier, and any other worker from its cheapest remote tier.
-        tier = next((tier for tier in view.costs.source_tiers if worker in holders or tier in remote_tiers), None)
-        if tier is not None:
-            loaded_ms = max(view.queue_ms(now_ms), view.costs.transfer_ms(tier, size))
-            soonest_ms = min(soonest_ms, loaded_ms + view.costs.device_copy_ms(size))
-    return soonest_ms
+    def score_ms(terms: WorkerTerms, resident_tokens: int, load_ms: float = 0.0, restore_ms: float = 0.0) -> float:
+        scored = score(
+            terms,
+            longest,
+            resident_tokens=resident_tokens,
+            cached_tokens=prefix.tokens,
+            prompt_tokens=len(request.tokens),
+            first_token_ms=terms.view.first_step_ms,
+            load_ms=load_ms,
+            restore_ms=restore_ms,
+        )
+        return sum(scored)
+
+    limit_ms = min(score_ms(terms, prefix.tokens) for terms in workers if terms.view.worker in holders) - _MIN_GAIN_MS
+    others = [terms for terms in workers if terms.view.worker not in holders]
+    rivals = [terms for terms in others if terms.queue_ms + terms.decode_ms < limit_ms]
+    if not rivals:
+        return False
+
+    # Other workers often have the system prompt on their device, or have run earlier turns of the conversation.
+    resident = match_whole_chunks(prompt.chain, fleet.prefix_index)
+    last_chunk_hash = prompt.chain.hash_at(prefix.tokens - prefix.tokens % prompt.chain.chunking.chunk_tokens)
+    locations = fleet.tier_index.find(last_chunk_hash)
+    stored_on = set[str]().union(*fleet.tier_index.holders(locations).values())  # They have it in RAM or on SSD.
+    for terms in rivals:
+        view = terms.view
+        resident_tokens = resident.get(view.worker, NO_PREFIX).tokens
+        size = _restore_bytes(prompt, max(0, prefix.tokens - resident_tokens))
+        load_ms = _shortest_load_ms(view, size, stored_on)
+        if score_ms(terms, resident_tokens, load_ms, view.costs.device_copy_ms(size)) < limit_ms:
+            return True
+    return False
+
+
+def _shortest_load_ms(view: WorkerView, size: int, stored_on: Collection[str]) -> float:
+    """Return the least time in which a worker could read `size` bytes, which S3 and the workers `stored_on` have."""
+    costs = view.costs
+    if view.worker in stored_on:
+        return costs.transfer_ms(costs.source_tiers[0], size)
+    if stored_on and Tier.PEER in costs.source_tiers:
+        peer = costs.tier_cost(Tier.PEER)
+        return remote_read_ms(peer, costs.tier_cost(Tier.OBJECT), peer_bytes=0, store_bytes=0, both_bytes=size)
+    return costs.transfer_ms(Tier.OBJECT, size)
+
+
+def _restore_bytes(prompt: HashedPrompt, tokens: int) -> int:
+    return sum(group.stored_bytes(min(tokens, group.window or tokens)) for group in prompt.model.groups)

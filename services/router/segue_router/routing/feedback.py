@@ -8,38 +8,11 @@ predictions with measured times. A successful attempt produces them in this orde
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from segue.continuation import chain as chains
 from segue.protocol.messages import AssignmentId, Candidate, Timings
-
-
-@dataclass(slots=True)
-class Burst:
-    """Recent requests that share a new, long prefix, and the workers they were sent to (`routing.bursts`).
-
-    Attributes:
-        key: Hash of a chunk that all the requests contain.
-        chunk_hashes: The chunks of the first request.
-        expires_ms: When the prefix stops counting as new.
-        workers: The worker of each request's latest offer, by request id.
-        counts: The number of those requests per worker.
-    """
-
-    key: str
-    chunk_hashes: frozenset[str]
-    expires_ms: float
-    workers: dict[str, str] = field(default_factory=dict)
-    counts: Counter[str] = field(default_factory=Counter)
-
-    def record(self, request_id: str, worker: str) -> None:
-        """Count an offer, replacing any earlier offer of the same request."""
-        if request_id in self.workers:
-            self.counts[self.workers[request_id]] -= 1
-        self.workers[request_id] = worker
-        self.counts[worker] += 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +21,7 @@ class PlannedPrompt:
 
     Attributes:
         chunks: The prompt's chunks, by model fingerprint.
-        burst: The burst that the request belongs to or starts.
+        device_prefix: The hash of the prompt's longest prefix on a device, or empty. The fleet counts its uses.
         preempting_tenant: Set only if the workers are full and would have to preempt other answers. It is the
             request's `tenant_tag`, the hash by which workers report a tenant. After the offer, the same worker is not
             asked to preempt for this tenant again until it accepts or a short backoff ends.
@@ -57,7 +30,7 @@ class PlannedPrompt:
     """
 
     chunks: Mapping[str, Sequence[chains.Node]]
-    burst: Burst | None = None
+    device_prefix: str = ""
     preempting_tenant: str | None = None
     only_peer: str = ""
 
@@ -113,6 +86,7 @@ class AttemptMeasured:
     assignment: AssignmentId
     candidate: Candidate
     timings: Timings
+    generated_tokens: int = 0
 
 
 Feedback = LoadAssumed | OfferAccepted | AttemptJudged | LoadReleased | AttemptMeasured

@@ -43,6 +43,7 @@ class FilterContext:
         admission_tokens: The KV cache that a worker sets aside when it admits the request, for the input and the first
             output tokens.
         failed: The workers that have failed this request.
+        avoid: The workers that have declined or failed it since its last token.
         suspended: The workers that get no requests for a while because they have failed too many. A worker is left out
             if it may get this request as a test of its recovery.
         draining_holders: The draining workers that may still take the request. See `find_draining_holders`.
@@ -55,6 +56,7 @@ class FilterContext:
     prompt_tokens: int
     admission_tokens: int
     failed: Collection[str]
+    avoid: Collection[str]
     suspended: Collection[str]
     draining_holders: Collection[str]
     capacity_exempt: Collection[str]
@@ -142,9 +144,7 @@ def has_kv_capacity(view: WorkerView, context: FilterContext) -> bool:
         return True
 
     # The request may still fit, because a prefix that is on the device needs no new pages.
-    match = context.match
-    resident_tokens = max(match.gpu_tokens(view.worker), match.inflight_tokens(view.worker))
-    return can_allocate(view, context, resident_tokens)
+    return can_allocate(view, context, context.match.resident_prefix(view.worker).tokens)
 
 
 # Filters run in this order, and a rejected worker is counted under the first filter that rejects it. Constraints that
@@ -178,6 +178,7 @@ def filter_context(
     fleet: Fleet,
     now_ms: float,
     *,
+    avoid: Collection[str] = (),
     draining_holders: Collection[str] = (),
     capacity_exempt: Collection[str] = (),
 ) -> FilterContext:
@@ -189,6 +190,7 @@ def filter_context(
         admission_tokens=match.prompt_tokens + match.reserved_output_tokens,
         failed=fleet.suspensions.failed_workers(match.request),
         suspended=fleet.suspensions.excluded_workers(match.request, now_ms),
+        avoid=avoid,
         draining_holders=draining_holders,
         capacity_exempt=capacity_exempt,
     )
@@ -280,8 +282,13 @@ def can_allocate(view: WorkerView, context: FilterContext, resident_tokens: int)
     if is_capacity_unknown or view.worker in context.capacity_exempt:
         return True
 
-    # The pages of the reused prefix cannot also be evicted.
-    evictable = max(0, pages.evictable - resident_tokens // page_tokens)
+    # The pages of the reused prefix cannot also be evicted. But if running requests share them, as they do a system
+    # prompt, they are not among the evictable ones. Only the worker knows, so assume that until it has declined.
+    reused_pages = resident_tokens // page_tokens
+    if view.worker not in context.avoid:
+        pages_in_use = pages.total - pages.free - pages.evictable
+        reused_pages = max(0, reused_pages - pages_in_use)
+    evictable = max(0, pages.evictable - reused_pages)
     # A worker reserves fewer output tokens if the prompt nearly fills its KV cache.
     tokens_after_prompt = pages.total * page_tokens - context.prompt_tokens
     output_tokens = max(0, min(context.match.reserved_output_tokens, tokens_after_prompt))

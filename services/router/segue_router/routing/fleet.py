@@ -33,8 +33,7 @@ from segue.protocol.messages import (
     Process,
     Tier,
 )
-from segue_router.routing.active_bursts import ActiveBursts
-from segue_router.routing.calibration import CostModel, OverheadEstimator
+from segue_router.routing.calibration import AnswerLengths, CostModel, OverheadEstimator
 from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
 from segue_router.routing.discovery import HeartbeatAccepted, WorkerRemoved
 from segue_router.routing.feedback import (
@@ -85,6 +84,13 @@ class NetworkRestore:
     until_ms: float  # When the read is predicted to end.
 
 
+class RunningAssignment(NamedTuple):
+    """One of this router's assignments."""
+
+    input_tokens: int
+    first_step_ms: float  # As predicted for its offer. Calibration later compares the measured time with it.
+
+
 class PreemptingOffer(NamedTuple):
     """An offer to a full worker, which can accept it only by preempting other answers."""
 
@@ -96,7 +102,7 @@ class PreemptingOffer(NamedTuple):
 class WorkerView:
     """The state of one live worker process.
 
-    The last four attributes are derived from the others. Call `refresh` after a change to the load or the assignments.
+    The last six attributes are derived from the others. Call `refresh` after a change to the load or the assignments.
 
     Attributes:
         first_seen_ms: When the worker process's first heartbeat arrived, even if the router has lost it since.
@@ -108,15 +114,17 @@ class WorkerView:
         unresponsive: It has missed a heartbeat or its engine is silent, and it may be lost.
         engine_expired: Its engine has been silent for so long that its requests should not wait for a handover.
         assumed_loads: This router's recent assignments, in the order of their offers.
-        assignments: All of this router's running assignments. Each maps to the worker's `first_step_ms` at the time of
-            its offer, with which calibration later compares the measured time.
+        assignments: All of this router's running assignments.
         preempting_offers: By tenant tag, the last offer that asked the worker to preempt. It is removed when the worker
             accepts it, or at the first heartbeat after its backoff.
         other_assignments: The number of assignments from other routers.
+        other_context_tokens: Their input, and the output so far of all assignments.
         idle_at_ms: When all reported and assumed prefill work should be done.
         free_pages: Reported free pages less assumed ones.
         step_ms: The time of a decode step over the current batch; 0 if the worker is idle.
         first_step_ms: The time of a decode step once one more request has joined the batch.
+        rank_batch_size: The mean `batch_size` of its data-parallel ranks. A request shares its steps with only one.
+        rank_context_tokens: The mean total length of a rank's sequences.
     """
 
     worker: str
@@ -130,13 +138,16 @@ class WorkerView:
     unresponsive: bool = False
     engine_expired: bool = False
     assumed_loads: dict[AssignmentId, AssumedLoad] = field(default_factory=dict)
-    assignments: dict[AssignmentId, float] = field(default_factory=dict)
+    assignments: dict[AssignmentId, RunningAssignment] = field(default_factory=dict)
     preempting_offers: dict[str, PreemptingOffer] = field(default_factory=dict)
     other_assignments: int = 0
+    other_context_tokens: int = 0
     idle_at_ms: float = 0.0
     free_pages: int = 0
     step_ms: float = 0.0
     first_step_ms: float = 0.0
+    rank_batch_size: float = 0.0
+    rank_context_tokens: float = 0.0
 
     @property
     def draining(self) -> bool:
@@ -157,10 +168,11 @@ class WorkerView:
         self.load = load
         self.load_received_ms = now_ms
         self.other_assignments = max(0, load.active - len(self.assignments))
+        self.other_context_tokens = max(0, load.context_tokens - self._own_input_tokens())
         self.refresh()
 
     def refresh(self) -> None:
-        """Recompute `idle_at_ms`, `free_pages` and the step times, which every decision reads for every worker."""
+        """Recompute the derived attributes, which every decision reads for every worker."""
         self.idle_at_ms = self.load_received_ms + self.load.queue_ms
         self.free_pages = self.load.pages.free
         for assumed in self.assumed_loads.values():
@@ -168,6 +180,14 @@ class WorkerView:
             self.free_pages = max(0, self.free_pages - assumed.pages)
         self.step_ms = self.costs.decode_step_ms(self.batch_size)
         self.first_step_ms = self.costs.decode_step_ms(self.batch_size + 1)
+        ranks = self.heartbeat.ranks or 1
+        self.rank_batch_size = self.batch_size / ranks
+        # The output of an assignment that has just ended is in `other_context_tokens` until the next report.
+        context_tokens = self.other_context_tokens + self._own_input_tokens() if self.batch_size else 0
+        self.rank_context_tokens = context_tokens / ranks
+
+    def _own_input_tokens(self) -> int:
+        return sum([assignment.input_tokens for assignment in self.assignments.values()])
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +220,7 @@ class Fleet:
         prefix_index: The prefixes on the workers' devices.
         tier_index: The chunks in their RAM and on their SSDs.
         overhead: The learned part of TTFT that the workers' reported costs do not explain.
-        bursts: The recent runs of requests that share a new prefix.
+        answer_lengths: How long answers usually are.
     """
 
     def __init__(
@@ -211,7 +231,7 @@ class Fleet:
         self.prefix_index = PrefixIndex()
         self.tier_index = TierIndex()
         self.overhead = OverheadEstimator()
-        self.bursts = ActiveBursts()
+        self.answer_lengths = AnswerLengths()
         self._views: dict[str, WorkerView] = {}
         self._first_seen_ms: LRUCache[Process, float] = LRUCache(_MAX_REMEMBERED_PROCESSES)
         self._assigned: dict[AssignmentId, WorkerView] = {}  # The worker of each running assignment.
@@ -387,9 +407,10 @@ class Fleet:
             case AttemptJudged():
                 self.suspensions.failed(view.worker, assignment.request_id, now_ms)
             case AttemptMeasured():
+                self.answer_lengths.learn(feedback.candidate.fingerprint, feedback.generated_tokens)
                 if feedback.candidate.queue_ms <= _OVERLOAD_QUEUE_MS:
                     view.costs.learn(feedback.candidate, feedback.timings)
-                    predicted_step_ms = view.assignments[assignment]
+                    predicted_step_ms = view.assignments[assignment].first_step_ms
                     self.overhead.learn(feedback.candidate, feedback.timings, predicted_step_ms)
             case LoadReleased():
                 del self._assigned[assignment]
@@ -410,8 +431,8 @@ class Fleet:
         if prompt.preempting_tenant is not None:  # The workers were full, so this offer asks for a preemption.
             backoff_until_ms = now_ms + _PREEMPTION_BACKOFF_MS
             view.preempting_offers[prompt.preempting_tenant] = PreemptingOffer(assignment, backoff_until_ms)
-        if prompt.burst is not None:
-            self.bursts.record_offer(prompt.burst, assignment.request_id, view.worker, now_ms)
+        if prompt.device_prefix and assignment.attempt == 1:
+            self.prefix_index.record_use(prompt.device_prefix, view.worker)
         if candidate.tier in (Tier.PEER, Tier.OBJECT):
             self._network_restores = {
                 key: restore for key, restore in self._network_restores.items() if now_ms < restore.until_ms
@@ -432,7 +453,8 @@ class Fleet:
         # The first decode step is shared with the rest of the batch, so it does not lengthen the queue.
         work_ms = candidate.restore_ms + candidate.compute_tokens * candidate.prefill_ms_per_token
         view.assumed_loads[assignment] = AssumedLoad(work_ms, candidate.needed_pages, prefixes, now_ms)
-        view.assignments[assignment] = view.first_step_ms
+        input_tokens = candidate.cached_tokens + candidate.compute_tokens
+        view.assignments[assignment] = RunningAssignment(input_tokens, view.first_step_ms)
         self._assigned[assignment] = view
         view.refresh()
 

@@ -14,7 +14,7 @@ With chunks of 256 tokens and a prompt of 1,100:
     worker b   | device |        |        | RAM    |      |
 
 Worker a can reuse 512 tokens, restore 512 (from its SSD and from its peer b) and prefill 76. The match only records
-the copies. `score` decides whether a restore is faster than a prefill.
+the copies. `candidates` decides whether a restore is faster than a prefill.
 
 >>> from segue.protocol.messages import Heartbeat, HeldObjects, Resident, short_hash
 >>> model = Model("ab" * 32, groups=(LayerGroup("full", layers=(0,), window=0),), chunk_tokens=256)
@@ -186,7 +186,7 @@ class PrefixMatch:
     def only_holder(self) -> str:
         """The worker that has the last stored chunk in RAM or on SSD, or "" unless exactly one worker has it.
 
-        Restores from a peer must then all read from that worker, so `score` lets them share its bandwidth.
+        Restores from a peer must then all read from that worker, so `candidates` lets them share its bandwidth.
         """
         groups = self.stored[-1].copies if self.stored else []
         holders = {worker for copies in groups for worker in (*copies.ram, *copies.ssd)}
@@ -203,6 +203,12 @@ class PrefixMatch:
     def inflight_tokens(self, worker: str) -> int:
         """Return the length of the longest prefix that the worker is prefilling."""
         return self.inflight[worker][0].tokens if worker in self.inflight else 0
+
+    def resident_prefix(self, worker: str) -> Prefix:
+        """Return the longest prefix that the worker has in device pages or is prefilling."""
+        gpu = self.gpu.get(worker, NO_PREFIX)
+        inflight = self.inflight.get(worker)
+        return inflight[0] if inflight and inflight[0].tokens > gpu.tokens else gpu
 
 
 def match_prefix(request: GenerationRequest, prompt: HashedPrompt, fleet: Fleet) -> PrefixMatch:
@@ -247,9 +253,9 @@ def match_prefix(request: GenerationRequest, prompt: HashedPrompt, fleet: Fleet)
 # --- Devices ---
 
 
-def _match_device_pages(request: GenerationRequest, chain: chains.Chain, index: PrefixIndex) -> dict[str, Prefix]:
-    """Return each worker's longest prefix in device pages."""
-    # Match whole chunks from the end of the prompt, so that a worker's first match is its longest.
+def match_whole_chunks(chain: chains.Chain, index: PrefixIndex) -> dict[str, Prefix]:
+    """Return each worker's longest prefix in device pages that ends with a whole chunk."""
+    # Match from the end of the prompt, so that a worker's first match is its longest.
     longest: dict[str, Prefix] = {}
     previous_holders: Collection[str] = ()
     for chunk in reversed(chain.chunks):
@@ -258,6 +264,12 @@ def _match_device_pages(request: GenerationRequest, chain: chains.Chain, index: 
             previous_holders = holders
             matches_here = dict.fromkeys(holders, Prefix(chunk.end, chunk.hash))
             longest = matches_here | longest  # A worker that is in `longest` keeps its longer match.
+    return longest
+
+
+def _match_device_pages(request: GenerationRequest, chain: chains.Chain, index: PrefixIndex) -> dict[str, Prefix]:
+    """Return each worker's longest prefix in device pages."""
+    longest = match_whole_chunks(chain, index)
 
     # A match may continue for some pages into the next chunk. Each search costs hashes, so search only after the
     # prompt's last whole chunk, after the best few matches, and at the start of the prompt.

@@ -46,26 +46,6 @@ class Obstacle:
 
 
 @dataclass(frozen=True, slots=True)
-class TieBreak:
-    """How candidates with nearly equal scores are ordered.
-
-    Attributes:
-        key: Hashed with each worker id to order the tied workers. Empty means the request id.
-        offset: Number of places by which that order is rotated.
-        window_ms: Widens the tie to candidates up to this much slower than the best.
-        min_cached_tokens: Excludes candidates with a shorter cached prefix from the tie.
-    """
-
-    key: str = ""
-    offset: int = 0
-    window_ms: float = 0.0
-    min_cached_tokens: int = 0
-
-
-DEFAULT_TIEBREAK = TieBreak()
-
-
-@dataclass(frozen=True, slots=True)
 class Demand:
     """The device time that a request needs, and the capacity that this router has for it (`controller.backlog`).
 
@@ -93,7 +73,7 @@ class Plan:
         obstacle: Why there is no candidate.
         is_fast_path: Only GPU hits or only the preferred worker are ranked. If they all decline, a full plan is made.
         revision: The etcd revision of the catalog lookup; 0 if only cached entries were used.
-        tiebreak: How near ties were ordered.
+        prefix_key: The hash that ordered near ties in place of the request id, or empty (`pick.new_prefix_key`).
         demand: Set if any worker serves the model, even if none has capacity now.
         reserve_on: For a starved request, the worker that is asked to reserve capacity if it declines. Otherwise empty.
         awaited_workers: For an interrupted stream or a prefetch, the workers that it holds if it has to queue.
@@ -105,7 +85,7 @@ class Plan:
     obstacle: Obstacle | None = None
     is_fast_path: bool = False
     revision: int = 0
-    tiebreak: TieBreak = DEFAULT_TIEBREAK
+    prefix_key: str = ""
     demand: Demand | None = None
     reserve_on: str = ""
     awaited_workers: tuple[str, ...] = ()

@@ -13,9 +13,6 @@ hashed once for each variant. Each variant is matched, filtered and scored by it
 Two kinds of plan single out one worker: the plan for a request's `preferred_worker`, and the plan that asks a worker to
 reserve capacity for a starved request (`with_starvation_reservation`).
 
-A `tiebreak` says how candidates with nearly equal scores are ordered. A burst is a run of requests that share a long,
-new prefix (see `bursts`). It changes the tiebreak, so that the prefix is computed once and its requests are spread.
-
 Planning only reads the fleet. A plan affects later plans once it leads to an offer (`feedback.LoadAssumed`).
 """
 
@@ -27,9 +24,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from segue.protocol.messages import Candidate, GenerationRequest, Pruned, Tier
-from segue_router.routing.bursts import BurstPolicy, burst_tokens, initial_tiebreak
+from segue_router.routing.candidates import Scorer
 from segue_router.routing.demand import estimate_demand
-from segue_router.routing.feedback import Burst, PlannedPrompt
+from segue_router.routing.feedback import PlannedPrompt
 from segue_router.routing.filters import (
     FILTERS,
     FilterContext,
@@ -39,10 +36,11 @@ from segue_router.routing.filters import (
     find_draining_holders,
 )
 from segue_router.routing.fleet import Fleet, WorkerView
-from segue_router.routing.match import HashedPrompt, PrefixMatch, match_prefix
-from segue_router.routing.pick import favor_least_used, rank, rendezvous_hash
-from segue_router.routing.plan import DEFAULT_TIEBREAK, Obstacle, ObstacleKind, Plan, TieBreak
-from segue_router.routing.score import Scorer, penalize_recomputation, shortlist, worker_terms
+from segue_router.routing.match import NO_PREFIX, HashedPrompt, PrefixMatch, match_prefix
+from segue_router.routing.pick import new_prefix_key, rank, rendezvous_hash
+from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
+from segue_router.routing.score import LongestPrefix, worker_terms
+from segue_router.routing.shortlist import shortlist
 
 
 def plan_request(
@@ -97,7 +95,9 @@ def _run_pipeline(
     # A draining worker stays eligible if it holds much more of the conversation than any other worker.
     draining_holders = find_draining_holders(matches, fleet)
     contexts = [
-        filter_context(match, fleet, now_ms, draining_holders=draining_holders, capacity_exempt=preempting_workers)
+        filter_context(
+            match, fleet, now_ms, avoid=avoid, draining_holders=draining_holders, capacity_exempt=preempting_workers
+        )
         for match in matches
     ]
 
@@ -110,27 +110,24 @@ def _run_pipeline(
         demand = next((demand for demand in demands if demand is not None), None)
         obstacle = _obstacle(request, prompts, pruned)
         return Plan(pruned=_pruned_counts(pruned), obstacle=obstacle, demand=demand, awaited_workers=awaited_workers)
-    tokens_in_burst = max(burst_tokens(match, fleet, now_ms) for match in matches)
-    candidates = penalize_recomputation(scored.candidates, fleet, avoid, tokens_in_burst, prefetch=request.prefetch)
 
     # Pick.
-    ranked = rank(request.request_id, candidates, avoid, scored.tiebreak)
-    picked = _pick(ranked, scored.scorers[ranked[0].fingerprint].match, scored.tiebreak, fleet, now_ms, avoid)
-    pruned["rank"] += len(ranked) - len(picked.candidates)
+    ranked = rank(request.request_id, scored.candidates, avoid, scored.prefix_key)
+    # The decision record has only the kept candidates, so the final order must follow from them alone.
+    kept = rank(request.request_id, ranked[: fleet.config.max_ranked], avoid, scored.prefix_key)
+    pruned["rank"] += len(ranked) - len(kept)
 
-    best = picked.candidates[0]
+    best = kept[0]
     best_match = scored.scorers[best.fingerprint].match
     return Plan(
-        ranked=tuple(
-            scored.scorers[candidate.fingerprint].with_restore_chain(candidate) for candidate in picked.candidates
-        ),
+        ranked=tuple(scored.scorers[candidate.fingerprint].with_restore_chain(candidate) for candidate in kept),
         pruned=_pruned_counts(pruned),
-        tiebreak=picked.tiebreak,
+        prefix_key=scored.prefix_key,
         demand=estimate_demand(best_match, fleet, best),
         awaited_workers=awaited_workers,
         prompt=PlannedPrompt(
             chunks={prompt.model.fingerprint: prompt.chain.chunks for prompt in prompts},
-            burst=picked.burst,
+            device_prefix=scored.longest.device_hash,
             preempting_tenant=request.tenant_tag if preempting_workers else None,
             only_peer=_only_peer(best_match, best),
         ),
@@ -138,11 +135,12 @@ def _run_pipeline(
 
 
 class _Scored(NamedTuple):
-    """The candidates of all variants in no particular order, each variant's scorer by fingerprint, and the tiebreak."""
+    """The candidates of all variants in no particular order, and the facts with which they were scored."""
 
     candidates: list[Candidate]
-    scorers: dict[str, Scorer]
-    tiebreak: TieBreak
+    scorers: dict[str, Scorer]  # By fingerprint.
+    longest: LongestPrefix
+    prefix_key: str
 
 
 def _filter_and_score(
@@ -154,60 +152,49 @@ def _filter_and_score(
     pruned: Counter[str],
 ) -> _Scored:
     """For each variant, filter the workers and build the candidates of the best ones. This adds to `pruned`."""
-    candidates: list[Candidate] = []
-    scorers: dict[str, Scorer] = {}
-    tiebreak = DEFAULT_TIEBREAK
+    eligible: list[tuple[FilterContext, list[WorkerView]]] = []
     for context in contexts:
-        match = context.match
         views, rejected = filter_workers(allowed, context)
         pruned.update(rejected)
-        if not views:
-            continue
+        if views:
+            eligible.append((context, views))
+    longest = _longest_prefix(eligible, fleet, avoid)
 
-        workers = worker_terms(views, match.prompt_tokens, now_ms)
-        if not scorers:  # A plan has one tiebreak, which comes from the first variant that has workers.
-            fastest_ms_per_token = min([terms.prefill_ms_per_token for terms in workers])
-            tiebreak = initial_tiebreak(match, fastest_ms_per_token, fleet.config.coalesce_min_prefill_ms)
+    candidates: list[Candidate] = []
+    scorers: dict[str, Scorer] = {}
+    prefix_key = ""
+    for context, views in eligible:
+        match = context.match
+        request = context.request
+        workers = worker_terms(views, request, fleet.answer_lengths.decode_steps(request, match.fingerprint), now_ms)
+        if not scorers:  # A plan has one key, which comes from the first variant that has workers.
+            prefix_key = new_prefix_key(match, min([terms.prefill_ms_per_token for terms in workers]))
 
-        tiebreak_key = tiebreak.key or context.request.request_id  # Its hash with a worker's id orders tied workers.
-        shortlisted = shortlist(workers, match, fleet.config.shortlist_size, avoid, tiebreak_key)
+        tiebreak_key = prefix_key or request.request_id
+        shortlisted = shortlist(workers, match, longest, fleet.config.shortlist_size, avoid, tiebreak_key)
         pruned["shortlist"] += len(workers) - len(shortlisted)
 
-        scorer = Scorer(context, fleet, now_ms, pruned)
+        scorer = Scorer(context, longest, fleet, now_ms, pruned)
         scorers[match.fingerprint] = scorer
         for terms in shortlisted:
             candidates += scorer.candidates(terms)
-    return _Scored(candidates, scorers, tiebreak)
+    return _Scored(candidates, scorers, longest, prefix_key)
 
 
-class _Picked(NamedTuple):
-    """The plan's candidates, best first, the tiebreak that ordered them, and the request's prefix burst, if any."""
-
-    candidates: list[Candidate]
-    tiebreak: TieBreak
-    burst: Burst | None
-
-
-def _pick(
-    ranked: list[Candidate], match: PrefixMatch, tiebreak: TieBreak, fleet: Fleet, now_ms: float, avoid: Collection[str]
-) -> _Picked:
-    """Keep the best of the `ranked` candidates, and apply the rules for bursts. `match` is that of the first one."""
-    max_ranked = fleet.config.max_ranked
-    kept = ranked[:max_ranked]
-
-    # If many recent requests share this prompt's prefix, prefer the worker that has had the fewest of them.
-    same_variant = [candidate for candidate in ranked if candidate.fingerprint == match.fingerprint]
-    policy = BurstPolicy(match, same_variant, fleet, now_ms)
-    burst = policy.burst(tiebreak)
-    if burst is not None:
-        # To spread a burst, workers that are somewhat slower than the best one count as tied with it.
-        spreading_tiebreak = policy.spread(burst)
-        if spreading_tiebreak is not None:
-            kept = _distinct_workers_first(ranked)[:max_ranked]
-            tiebreak = favor_least_used(kept, avoid, spreading_tiebreak, burst.counts)
-
-    # The decision record has only the kept candidates, so the final order must follow from them alone.
-    return _Picked(rank(match.request.request_id, kept, avoid, tiebreak), tiebreak, burst)
+def _longest_prefix(
+    eligible: Sequence[tuple[FilterContext, Sequence[WorkerView]]], fleet: Fleet, avoid: Collection[str]
+) -> LongestPrefix:
+    """Return the prompt's longest prefix under any variant. A device counts only if its worker is likely to stay."""
+    stored_tokens = 0
+    on_device = NO_PREFIX
+    for context, views in eligible:
+        stored_tokens = max(stored_tokens, context.match.stored_tokens)
+        for view in views:
+            prefix = context.match.resident_prefix(view.worker)
+            if prefix.tokens > on_device.tokens and view.worker not in avoid and not view.draining:
+                on_device = prefix
+    uses = fleet.prefix_index.expected_uses(on_device.hash)
+    return LongestPrefix(max(stored_tokens, on_device.tokens), on_device.tokens, on_device.hash, uses)
 
 
 # --- Plans for one particular worker ---
@@ -286,12 +273,10 @@ def _plan_on_single_worker(
             continue
 
         match = context.match
-        scorer = Scorer(context, fleet, now_ms, pruned)
-        (terms,) = worker_terms([view], match.prompt_tokens, now_ms)
-        candidates = penalize_recomputation(
-            scorer.candidates(terms), fleet, avoid=(), burst_tokens=0, prefetch=context.request.prefetch
-        )
-        ranked = rank(context.request.request_id, candidates)
+        request = context.request
+        scorer = Scorer(context, LongestPrefix(), fleet, now_ms, pruned)
+        (terms,) = worker_terms([view], request, fleet.answer_lengths.decode_steps(request, match.fingerprint), now_ms)
+        ranked = rank(request.request_id, scorer.candidates(terms))
         if not ranked:
             continue
 
@@ -315,14 +300,6 @@ def _allowed_workers(fleet: Fleet, only_worker: WorkerView | None) -> Collection
 def _only_peer(match: PrefixMatch, best: Candidate) -> str:
     """Return the worker from which the best candidate would read its prefix, or "" unless there is exactly one."""
     return match.only_holder if best.tier in (Tier.PEER, Tier.OBJECT) else ""
-
-
-def _distinct_workers_first(ranked: Sequence[Candidate]) -> list[Candidate]:
-    """Move each worker's best candidate to the front, so that truncation keeps as many workers as possible."""
-    best: dict[str, Candidate] = {}
-    for candidate in ranked:
-        best.setdefault(candidate.worker, candidate)
-    return [*best.values(), *(candidate for candidate in ranked if best[candidate.worker] is not candidate)]
 
 
 def _pruned_counts(pruned: Counter[str]) -> tuple[Pruned, ...]:

@@ -21,6 +21,7 @@ from cachetools import LRUCache
 from segue.protocol.messages import Gone, Heartbeat, Tier
 
 _MAX_OFFERED_PROMPTS = 65_536
+_MAX_EXPECTED_USES = 16  # Without a limit, the noise in a score would eventually pay for any copy.
 
 
 class PrefixIndex:
@@ -42,6 +43,8 @@ class PrefixIndex:
         self._prefilling: dict[str, set[str]] = {}  # worker -> its keys in `_inflight`
         # The last uncached chunk of each recently offered prompt. Its worker has probably stored that chunk since.
         self._offered: LRUCache[str, None] = LRUCache(_MAX_OFFERED_PROMPTS)
+        # Prefix hash -> the requests whose longest match it has been since this router last had it copied.
+        self._uses: LRUCache[str, int] = LRUCache(_MAX_OFFERED_PROMPTS)
 
     def count(self, worker: str) -> int:
         """Return the number of prefixes that one worker advertises."""
@@ -58,6 +61,21 @@ class PrefixIndex:
     def was_offered(self, prefix: str) -> bool:
         """Return whether this router has recently offered a prompt whose last uncached chunk ends the prefix."""
         return prefix in self._offered
+
+    def expected_uses(self, prefix: str) -> int:
+        """Return how many requests a further copy of a prefix should serve, including the one that makes it.
+
+        As in the ski rental problem, the future is assumed to be as long as the past. Each turn of a conversation ends
+        in a new prefix, so its result is 1. A system prompt's result grows with each conversation that it begins.
+        """
+        return min(_MAX_EXPECTED_USES, self._uses.get(prefix, 1))
+
+    def record_use(self, prefix: str, worker: str) -> None:
+        """Count a request whose longest match is this prefix. If its worker has to copy the prefix, start again."""
+        if worker in self.in_gpu(prefix) or worker in self.arrivals(prefix):
+            self._uses[prefix] = self._uses.get(prefix, 0) + 1
+        else:
+            self._uses.pop(prefix, None)
 
     def apply(self, heartbeat: Heartbeat, now_ms: float, reset: bool) -> None:
         """Apply a heartbeat's changes. With `reset`, they replace everything known about its worker."""

@@ -470,6 +470,7 @@ class WorkerMachine:
             starvation_reservations=self._starvation_reservations(pages, now_ms),
             background_tenants=self._shares.background_tenants(),
             headroom_tokens=self._shares.headroom_tokens,
+            context_tokens=sum(state.context_tokens for state in self._assignments.values()),
         )
 
     # --- Admission ---

@@ -87,6 +87,11 @@ class AssignmentState:
         return not (self.offer.request.non_preemptible and self.generated_tokens)
 
     @property
+    def context_tokens(self) -> int:
+        """The number of input tokens plus the output so far."""
+        return len(self.offer.request.tokens) + self.generated_tokens
+
+    @property
     def sequence_tokens(self) -> int:
         """The number of input tokens plus the reserved output tokens."""
         return len(self.offer.request.tokens) + self.reserved_tokens

@@ -23,7 +23,7 @@ from segue.protocol.catalog_facts import Endpoint
 from segue.protocol.messages import Gone, Heartbeat, Load, Tier
 from segue.protocol.wire.convert import to_proto
 from segue_worker.controller.machine import WorkerMachine
-from segue_worker.engines.base import Engine
+from segue_worker.engines.base import Engine, EngineStats
 from segue_worker.kv_transfer.base import JournalCursor, KVStorage
 
 # With a snapshot of the advertised prefixes, this keeps a heartbeat well within a tunnel's frame of 4 MiB.
@@ -91,7 +91,10 @@ class Observer:
 
     def load(self) -> Load:
         """Return the current queue time, assignment counts and page counts."""
-        return self._machine.load(self._engine.queue_ms(), self._engine.stats().largest_group, time.monotonic() * 1e3)
+        return self._load(self._engine.stats())
+
+    def _load(self, stats: EngineStats) -> Load:
+        return self._machine.load(self._engine.queue_ms(), stats.largest_group, time.monotonic() * 1e3)
 
     def heartbeat(
         self, sequence: int, cursor: ResidencyCursor, *, next_page: bool = True, repeats: int = 0, routers: int = 0
@@ -121,6 +124,7 @@ class Observer:
         if not device.snapshot:
             gone += [Gone(digest, Tier.INFLIGHT) for digest in sorted(cursor.inflight_hashes - inflight_hashes)]
 
+        stats = self._engine.stats()
         heartbeat = Heartbeat(
             worker=self.worker_id,
             epoch=self._machine.epoch,
@@ -128,7 +132,7 @@ class Observer:
             repeats=repeats,
             routers=routers,
             draining=self._machine.draining,
-            load=self.load(),
+            load=self._load(stats),
             lanes=self.info.lanes,
             page_tokens=self.info.page_size,
             max_context=self.info.model.max_context,
@@ -145,7 +149,8 @@ class Observer:
             held=tiers.held,
             held_reset=tiers.reset,
             engine_timeout_ms=self._engine_timeout_ms,
-            engine_silence_ms=self._engine.stats().silence_ms,
+            engine_silence_ms=stats.silence_ms,
+            ranks=self.info.ranks,
         )
         return heartbeat, ResidencyCursor(device.version, tiers.cursor, inflight_hashes)
 

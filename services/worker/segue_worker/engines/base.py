@@ -136,6 +136,7 @@ class EngineInfo:
         non_preemptible_features: The features that the engine resumes only approximately or slowly.
         images: The rule by which an image becomes placeholder tokens in a prompt. For a text-only model, this is the
             reason why it takes no images, and a prompt with such placeholders is invalid.
+        ranks: The data-parallel ranks, each of which runs its own batch on an equal share of the lanes.
     """
 
     model: Model
@@ -147,6 +148,7 @@ class EngineInfo:
     folder: Path | None = None
     non_preemptible_features: tuple[SamplingFeature, ...] = ()
     images: ImageRule | TextOnly = _NO_IMAGES
+    ranks: int = 1
 
 
 def catalog_groups(layout: Layout) -> tuple[LayerGroup, ...]:

@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import grpc
 import pytest
@@ -21,7 +20,6 @@ from segue_router.clock import now_ms
 from segue_router.controller.effects import AttemptRecord, Decision, Outcome
 from segue_router.decisions.records import to_record
 from segue_router.decisions.writer import DecisionWriter
-from segue_router.routing.plan import TieBreak
 from tests.services.router.routing.support import random_case
 from tests.services.router.support.fake_catalog import FakeCatalog, fake_catalog
 from tests.services.router.support.fake_worker import MANUAL, Job, ScriptedWorker
@@ -248,7 +246,3 @@ def test_any_plan_converts_to_a_complete_record(seed: int) -> None:
     }
     assert not record.attempts[0].HasField("measured_ttft_ms") and len(record.attempts[0].detail) == 500
     assert (list(record.avoid), record.facts_revision, record.resumed_at) == (["w1"], 12, 1)
-    assert (
-        not record.spread
-        and to_record(replace(declined, tiebreak=TieBreak(window_ms=50.0)), "r", decided_ms=1_000).spread
-    )

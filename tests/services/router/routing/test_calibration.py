@@ -67,8 +67,8 @@ def test_a_worker_may_report_zero_costs() -> None:
 
 
 def test_only_rates_near_the_median_are_snapped() -> None:
-    assert snap_to_median([0.8, 0.95, 1.0, 1.05, 1.25]) == [0.8, 1.0, 1.0, 1.0, 1.25]
-    assert snap_to_median([1.0, 1.0, 2.0, 2.0]) == [1.0, 1.0, 2.0, 2.0]
+    assert snap_to_median([0.8, 0.95, 1.0, 1.05, 1.25], tolerance=0.1) == [0.8, 1.0, 1.0, 1.0, 1.25]
+    assert snap_to_median([1.0, 1.0, 2.0, 2.0], tolerance=0.1) == [1.0, 1.0, 2.0, 2.0]
 
 
 def test_equal_workers_share_new_prompts_despite_wrong_reports_and_a_slow_one_gets_none() -> None:

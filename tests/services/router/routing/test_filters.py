@@ -9,12 +9,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.protocol.messages import Load, Pages, pages_needed
+from segue.protocol.messages import Load, Pages, Tier, pages_needed
 from segue_router.routing import filters
 from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.plan import ObstacleKind
 from segue_router.routing.planner import plan_request
-from tests.services.router.routing.support import fleet_of, heartbeat, make_request, observe, plan_for, pruned_counts
+from tests.services.router.routing.support import (
+    best_of,
+    cached_chunks,
+    fleet_of,
+    heartbeat,
+    make_request,
+    observe,
+    plan_for,
+    pruned_counts,
+)
 
 
 @pytest.mark.parametrize(
@@ -82,3 +91,11 @@ def test_every_page_that_is_written_is_demanded(tokens: int, new_tokens: int, pa
     resident = min(resident, tokens - 1)
     written = {position // page for position in range(resident, tokens + new_tokens)}
     assert pages_needed(tokens, new_tokens, page, resident) == len(written)
+
+
+def test_a_prefix_that_running_requests_may_share_takes_no_evictable_pages_until_the_worker_declines() -> None:
+    request = make_request(length=4_200)  # It reuses 256 pages, and needs 8 more.
+    nearly_full = Load(active=3, pages=Pages(total=1_000, resident=1_000, evictable=100))
+    fleet = fleet_of(heartbeat("w", load=nearly_full, resident=cached_chunks(request, Tier.GPU)))
+    assert best_of(plan_for(fleet, request)).cached_tokens == 4_096
+    assert pruned_counts(plan_for(fleet, request, avoid=["w"])) == {"capacity": 1}

@@ -1,4 +1,4 @@
-"""The order of scored candidates: near ties, avoided workers, and rotation for bursts."""
+"""The order of scored candidates: near ties and avoided workers."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from segue.protocol.messages import Candidate, Tier
-from segue_router.routing.pick import favor_least_used, rank, tie_limit_ms
-from segue_router.routing.plan import TieBreak
+from segue_router.routing.pick import rank, tie_limit_ms
 
 
 def scored(*ttfts_ms: float) -> list[Candidate]:
@@ -44,31 +43,20 @@ CANDIDATES = st.builds(
 @pytest.mark.slow
 @given(
     scores=st.dictionaries(CANDIDATES, st.sampled_from([10.0, 10.1, 50.0, 90.0, 500.0]), min_size=1, max_size=16),
-    counts=st.dictionaries(WORKERS, st.integers(0, 5)),
     avoid=st.sets(WORKERS),
-    window_ms=st.sampled_from([0.0, 60.0, 1_000.0]),
-    min_tokens=st.sampled_from([0, 256]),
+    prefix_key=st.sampled_from(["", "prefix"]),
 )
-def test_the_least_used_tied_worker_ranks_first(
-    scores: dict[Candidate, float], counts: dict[str, int], avoid: set[str], window_ms: float, min_tokens: int
+def test_a_tied_candidate_ranks_first_whatever_the_input_order(
+    scores: dict[Candidate, float], avoid: set[str], prefix_key: str
 ) -> None:
     candidates = [
         Candidate(key.worker, epoch=1, fingerprint="f", tier=key.tier, cached_tokens=key.cached_tokens, ttft_ms=ttft)
         for key, ttft in scores.items()
     ]
-    tiebreak = favor_least_used(
-        candidates, avoid, TieBreak("prefix", offset=0, window_ms=window_ms, min_cached_tokens=min_tokens), counts
-    )
-    ranked = rank("r", candidates, avoid, tiebreak)
+    ranked = rank("r", candidates, avoid, prefix_key)
     assert Counter(ranked) == Counter(candidates)
-    assert ranked == rank("r", candidates[::-1], avoid, tiebreak)
+    assert ranked == rank("r", candidates[::-1], avoid, prefix_key)
 
     preferred = [candidate for candidate in candidates if candidate.worker not in avoid] or candidates
-    best_ms = min(candidate.ttft_ms for candidate in preferred)
-    limit_ms = max(tie_limit_ms(best_ms), best_ms + window_ms)
-    tied = [
-        candidate for candidate in preferred if candidate.ttft_ms <= limit_ms and candidate.cached_tokens >= min_tokens
-    ]
-    if tied:
-        assert ranked[0] in tied
-        assert counts.get(ranked[0].worker, 0) == min(counts.get(candidate.worker, 0) for candidate in tied)
+    assert ranked[0] in preferred
+    assert ranked[0].ttft_ms <= tie_limit_ms(min(candidate.ttft_ms for candidate in preferred))

@@ -14,7 +14,7 @@ from segue.continuation import layout as layouts
 from segue.protocol.catalog_facts import Chunk, ChunkEntry
 from segue.protocol.messages import DecodeCost, Heartbeat, Load, PrefillCost, Tier, TierCost, short_hash
 from segue.protocol.wire.convert import to_proto
-from segue_router.routing import calibration
+from segue_router.routing import score
 from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.score import predict_ttft_ms
@@ -76,8 +76,10 @@ class BruteForce:
     def fits(self, resident: int) -> bool:
         pages = self.worker.load.pages
         shared = resident // 16
-        total = math.ceil((self.length + self.case.request.max_new_tokens) / 16)
-        return total <= pages.total and total - shared <= pages.free + max(0, pages.evictable - shared)
+        total = min(pages.total, math.ceil((self.length + self.case.request.max_new_tokens) / 16))
+        shared_and_evictable = max(0, shared - (pages.resident - pages.evictable))
+        available = pages.free + max(0, pages.evictable - shared_and_evictable)
+        return self.length < 16 * pages.total and total - shared <= available
 
     def ttft_ms(self, cached: int, load_ms: float = 0.0, restore_ms: float = 0.0) -> float:
         return max(self.queue_ms, load_ms) + restore_ms + (self.length - cached) * self.rate + self.first_ms
@@ -160,7 +162,7 @@ def test_loading_overlaps_with_queueing() -> None:
 
 @pytest.mark.slow
 def test_each_workers_best_candidate_matches_a_brute_force_search(monkeypatch: pytest.MonkeyPatch, soak: bool) -> None:
-    monkeypatch.setattr(calibration, "SNAP_TOLERANCE", 0.0)
+    monkeypatch.setattr(score, "SNAP_TOLERANCE", 0.0)
     for seed in range(20_000 if soak else 400):
         case = random_case(seed, max_tokens=1_600 if seed % 4 else 6_000)
         plan = case.plan(SCORE_ALL)
@@ -203,12 +205,12 @@ def test_a_decoding_batch_delays_and_slows_a_prefill(batch_tokens: int, extra_st
     [
         (1_500.0, 0, "other"),
         (1_500.0, 1, "holder"),
-        (2_500.0, 1, "other"),
-        (5_000.0, 7, "holder"),
-        (5_500.0, 7, "other"),
+        (3_200.0, 1, "other"),
+        (7_500.0, 7, "holder"),
+        (8_000.0, 7, "other"),
     ],
 )
-def test_recomputing_a_prefix_must_pay_for_up_to_four_delayed_requests(
+def test_recomputing_a_prefix_must_pay_for_the_copy_and_the_delayed_requests(
     queue_ms: float, running: int, worker: str
 ) -> None:
     request = make_request(length=1_100)  # The holder saves 1,024 ms of prefill.
@@ -225,12 +227,12 @@ def test_one_workers_absurd_prefill_rate_leaves_plans_that_can_be_recorded(rate:
     assert {to_proto(option.candidate).worker for option in plan.ranked} == {"holder", "broken"}
 
 
-def test_a_prefill_that_no_usable_worker_avoids_has_no_penalty() -> None:
+def test_a_prefix_that_no_usable_worker_has_is_no_copy() -> None:
     request = make_request(length=1_100)
     fleet = fleet_of(heartbeat("w0", load=Load(active=7)), heartbeat("w1", load=Load(queue_ms=100.0)))
-    assert not any(option.candidate.penalty_ms for option in plan_for(fleet, request).ranked)
+    assert not any(option.candidate.copy_ms for option in plan_for(fleet, request).ranked)
     observe(fleet, heartbeat("failed", resident=cached_chunks(request, Tier.GPU)))
-    assert not any(option.candidate.penalty_ms for option in plan_for(fleet, request, avoid=["failed"]).ranked)
+    assert not any(option.candidate.copy_ms for option in plan_for(fleet, request, avoid=["failed"]).ranked)
 
 
 @pytest.mark.slow
@@ -239,7 +241,7 @@ def test_the_shortlist_loses_little_against_scoring_every_worker() -> None:
     for seed in range(100):
         case = random_case(seed, workers=60, max_tokens=2_600)
         best_ms = [
-            min(option.candidate.ttft_ms for option in case.plan(config).ranked)
+            min(option.candidate.score_ms for option in case.plan(config).ranked)
             for config in (ROUTING_CONFIG, SCORE_ALL)
         ]
         ratios.append(best_ms[0] / best_ms[1])

@@ -26,6 +26,7 @@ def test_an_undisturbed_answer_reserves_little_and_never_waits() -> None:
     assert device.run(steps=3_200) == 0 and device.started == [answer] and not device.preempted
     # It grew after every 32 tokens, and holds the prompt of 10, the output of 3,200 and the next reservation.
     assert device.growths == 100 and device.load().pages.free == 10_000 - 3_210 - GROWTH_TOKENS
+    assert device.load().context_tokens == 3_210
 
 
 def test_non_preemptible_answers_that_cannot_grow_do_not_deadlock() -> None:

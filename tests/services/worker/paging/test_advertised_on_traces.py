@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from benchmarks.support.traces.generator import AGENT, CHAT, LogNormal, Shape, generate_trace
+from benchmarks.support.traces.generator import AGENT, CHAT, LogNormal, Workload, generate_trace
 from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest
 from segue.continuation.chain import root
 from segue.continuation.chunking import NATIVE_CHUNKING
@@ -72,7 +72,7 @@ def run(requests: Sequence[TraceRequest], pages: int) -> Iterator[Step]:
 
 
 @pytest.mark.parametrize("shape", [CHAT, AGENT], ids=["chat", "agent"])
-def test_the_router_misses_under_a_page_per_request(shape: Shape) -> None:
+def test_the_router_misses_under_a_page_per_request(shape: Workload) -> None:
     small = replace(shape, clients=4, shared_tokens=512, opening_tokens=LogNormal(3_000, 0.3), max_input_tokens=8_000)
     requests = generate_trace(small, 60)
     pages = 2_048

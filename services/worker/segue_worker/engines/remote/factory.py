@@ -154,4 +154,5 @@ def _describe(
         max_num_batched_tokens=step_tokens,
         folder=folder,
         non_preemptible_features=tuple(non_preemptible_features),
+        ranks=capabilities.ranks,
     )
