@@ -221,7 +221,7 @@ def serving_workers(views: Iterable[WorkerView], match: PrefixMatch) -> list[Wor
     return [view for view in views if match.fingerprint in view.heartbeat.models and suits(view.heartbeat.tokenizer)]
 
 
-def find_draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[str]:
+def find_draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet, now_ms: float) -> set[str]:
     """Return the draining workers that hold much more of a conversation than any worker that is not draining.
 
     Such a worker can start the conversation's next turn at once, and a handover then moves the stream and its KV cache.
@@ -250,8 +250,18 @@ def find_draining_holders(matches: Sequence[PrefixMatch], fleet: Fleet) -> set[s
     if not staying_tokens:
         return set()  # No worker could take the stream over, so the request waits for one.
 
+    # While the staying workers are full, a new turn could not be handed over, and would stall at the drain's deadline.
+    is_new_turn = not matches[0].request.interrupted
+    if is_new_turn and not any(_fits_on_staying_worker(match, fleet, now_ms) for match in matches):
+        return set()
+
     min_tokens = max(staying_tokens) + LONG_CONVERSATION_TOKENS
     return {worker for worker, tokens in draining_tokens.items() if tokens >= min_tokens and not views[worker].withheld}
+
+
+def _fits_on_staying_worker(match: PrefixMatch, fleet: Fleet, now_ms: float) -> bool:
+    context = filter_context(match, fleet, now_ms)
+    return bool(filter_workers(fleet.views().values(), context).accepted)
 
 
 def find_awaited_workers(views: Collection[WorkerView], contexts: Sequence[FilterContext]) -> tuple[str, ...]:

@@ -93,7 +93,7 @@ def _run_pipeline(
     # Match.
     matches = [match_prefix(request, prompt, fleet) for prompt in prompts]
     # A draining worker stays eligible if it holds much more of the conversation than any other worker.
-    draining_holders = find_draining_holders(matches, fleet)
+    draining_holders = find_draining_holders(matches, fleet, now_ms)
     contexts = [
         filter_context(
             match, fleet, now_ms, avoid=avoid, draining_holders=draining_holders, capacity_exempt=preempting_workers

@@ -28,6 +28,13 @@ def test_a_draining_worker_serves_a_conversation_until_another_worker_has_most_o
     assert {option.candidate.worker for option in plan.ranked} == {"new"}
 
 
+def test_a_draining_worker_begins_no_turn_while_the_staying_workers_are_full() -> None:
+    fleet = fleet_of(HOLDER, heartbeat("new", load=Load(queue_full=True)))
+    obstacle = plan_for(fleet, NEXT_TURN).obstacle
+    assert obstacle is not None and obstacle.kind is ObstacleKind.NO_CAPACITY
+    assert best_of(plan_for(fleet, replace(NEXT_TURN, interrupted=True))).worker == "old"
+
+
 def test_a_draining_worker_gets_no_prefetch() -> None:
     plan = plan_for(fleet_of(HOLDER, heartbeat("new")), replace(NEXT_TURN, prefetch=True))
     assert {option.candidate.worker for option in plan.ranked} == {"new"}
