@@ -66,7 +66,7 @@ def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) 
     rivals = [candidate for candidate in others if has_prediction(candidate)]
     rival = min(rivals, key=score_ms)
     scores = f"{score_ms(chosen):,.0f} ms against {score_ms(rival):,.0f} ms on {rival.worker}"
-    if score_ms(rival) > tie_limit_ms(score_ms(chosen)):
+    if score_ms(rival) > tie_limit_ms(score_ms(chosen), chosen.decode_ms):
         reason = f"{worker} had the lowest score: {scores}."
         fastest = min(rivals, key=lambda candidate: candidate.ttft_ms)
         if fastest.ttft_ms < chosen.ttft_ms:

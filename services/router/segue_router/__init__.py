@@ -1,4 +1,4 @@
-"""The router service, which assigns each request to the worker with the lowest predicted time to first token.
+"""The router service, which assigns each request to the worker on which answers should finish soonest.
 
 Two packages make the decisions, without I/O, clocks or randomness:
 

@@ -36,7 +36,7 @@ def _parse_tenant_weights(pairs: tuple[str, ...]) -> dict[str, float]:
 
 
 class RouterSettings(ServiceSettings):
-    """The router assigns each request to the worker with the lowest predicted time to first token."""
+    """The router assigns each request to the worker on which answers should finish soonest."""
 
     service: ClassVar[str] = "router"
 

@@ -27,7 +27,7 @@ if _version_not_supported:
 
 
 class RouterStub:
-    """Assigns requests to workers. A router ranks workers by predicted time to first token (TTFT) and offers the request to
+    """Assigns requests to workers. A router ranks workers by a score for the whole answer, and offers the request to
     the best one, which may decline. It retries elsewhere after a decline or timeout, and resumes the stream if a worker
     is lost.
     """
@@ -86,7 +86,7 @@ class RouterStub:
 
 
 class RouterServicer:
-    """Assigns requests to workers. A router ranks workers by predicted time to first token (TTFT) and offers the request to
+    """Assigns requests to workers. A router ranks workers by a score for the whole answer, and offers the request to
     the best one, which may decline. It retries elsewhere after a decline or timeout, and resumes the stream if a worker
     is lost.
     """
@@ -218,7 +218,7 @@ def add_RouterServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Router:
-    """Assigns requests to workers. A router ranks workers by predicted time to first token (TTFT) and offers the request to
+    """Assigns requests to workers. A router ranks workers by a score for the whole answer, and offers the request to
     the best one, which may decline. It retries elsewhere after a decline or timeout, and resumes the stream if a worker
     is lost.
     """

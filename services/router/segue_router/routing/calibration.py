@@ -12,6 +12,7 @@ No worker knows how long an answer will be, so that is learned from recent answe
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Mapping, Sequence
 from statistics import median, median_low
@@ -54,7 +55,7 @@ class CostModel:
     Attributes:
         prefill_correction: Measured prefill time divided by the time that the worker's reports implied.
         source_tiers: The tiers that the worker can restore from, cheapest first.
-        shortest_step_ms: Its shortest decode step at any batch size, which hardly depends on its load.
+        shortest_step_ms: Its shortest decode step so far, which does not depend on its load. 0 until it reports one.
     """
 
     def __init__(self) -> None:
@@ -110,7 +111,8 @@ class CostModel:
         self._prefill = _blend(self._prefill, prefill, factor)
         self._longest_prefill = max(prefill, default=0)
         self._decode = _blend(self._decode, decode, factor)
-        self.shortest_step_ms = min(self._decode.values(), default=0.0)
+        if decode:
+            self.shortest_step_ms = min(self.shortest_step_ms or math.inf, *self._decode.values())
         self._latency_ms = _blend(self._latency_ms, latency_ms, factor)
         self._ms_per_byte = _blend(self._ms_per_byte, ms_per_byte, factor)
         # Heartbeats report the copy to the device as the cost of the GPU tier.

@@ -104,9 +104,9 @@ class Scorer:
         best_cost_ms: dict[Tier, float] = {}
         worthwhile_count = 0
         for restore in possible_restores(self.match, view, resident_tokens, peer_readers):
-            copy_ms = view.costs.device_copy_ms(restore.size)
+            restore_ms = view.costs.device_copy_ms(restore.size)
             prefill_ms = (restore.tokens - resident_tokens) * rate
-            if restore.load_ms + copy_ms > max_restore_ms(prefill_ms, terms.queue_ms, prefill_factor):
+            if restore.load_ms + restore_ms > max_restore_ms(prefill_ms, terms.queue_ms, prefill_factor):
                 self._pruned["break-even"] += 1
                 continue
 
@@ -114,7 +114,7 @@ class Scorer:
             compute_tokens = self.match.prompt_tokens - restore.tokens
             # The first token takes equally long after any restore, so the comparison leaves it out.
             cost_ms = predict_ttft_ms(
-                terms.queue_ms, restore.load_ms, copy_ms, compute_tokens, prefill_factor * rate, first_token_ms=0.0
+                terms.queue_ms, restore.load_ms, restore_ms, compute_tokens, prefill_factor * rate, first_token_ms=0.0
             )
             if restore.tier not in best or cost_ms < best_cost_ms[restore.tier]:
                 best[restore.tier] = restore

@@ -431,8 +431,8 @@ class Fleet:
         if prompt.preempting_tenant is not None:  # The workers were full, so this offer asks for a preemption.
             backoff_until_ms = now_ms + _PREEMPTION_BACKOFF_MS
             view.preempting_offers[prompt.preempting_tenant] = PreemptingOffer(assignment, backoff_until_ms)
-        if prompt.device_prefix and assignment.attempt == 1:
-            self.prefix_index.record_use(prompt.device_prefix, view.worker)
+        if prompt.device_prefix:
+            self.prefix_index.record_use(prompt.device_prefix, view.worker, is_retry=assignment.attempt > 1)
         if candidate.tier in (Tier.PEER, Tier.OBJECT):
             self._network_restores = {
                 key: restore for key, restore in self._network_restores.items() if now_ms < restore.until_ms

@@ -45,7 +45,7 @@ def rank(
     if not candidates:
         return []
     ordered = sorted(candidates, key=by_score)
-    limit_ms = tie_limit_ms(ordered[0].score_ms)
+    limit_ms = tie_limit_ms(ordered[0].score_ms, ordered[0].decode_ms)
     # A worker to avoid can tie only if every candidate is on such a worker.
     all_avoided = ordered[0].worker in avoid
     tied = [each for each in ordered if each.score_ms <= limit_ms and (all_avoided or each.worker not in avoid)]
@@ -67,9 +67,12 @@ def new_prefix_key(match: PrefixMatch, prefill_ms_per_token: float) -> str:
     return next((chunk.hash for chunk in chain.chunks if chunk.end > cached_tokens), "")
 
 
-def tie_limit_ms(best_ms: float) -> float:
-    """Return the highest score that still ties with `best_ms`."""
-    return best_ms + max(best_ms * NEAR_TIE_RATIO, NEAR_TIE_MS)
+def tie_limit_ms(best_ms: float, decode_ms: float = 0.0) -> float:
+    """Return the highest score that still ties with `best_ms`.
+
+    Its decode term does not widen the tie. That term is large on every worker of a busy fleet, and would hide a prefix.
+    """
+    return best_ms + max((best_ms - decode_ms) * NEAR_TIE_RATIO, NEAR_TIE_MS)
 
 
 def rendezvous_hash(key: str, worker: str) -> int:

@@ -70,12 +70,12 @@ class PrefixIndex:
         """
         return min(_MAX_EXPECTED_USES, self._uses.get(prefix, 1))
 
-    def record_use(self, prefix: str, worker: str) -> None:
+    def record_use(self, prefix: str, worker: str, *, is_retry: bool) -> None:
         """Count a request whose longest match is this prefix. If its worker has to copy the prefix, start again."""
-        if worker in self.in_gpu(prefix) or worker in self.arrivals(prefix):
-            self._uses[prefix] = self._uses.get(prefix, 0) + 1
-        else:
+        if worker not in self.in_gpu(prefix) and worker not in self.arrivals(prefix):
             self._uses.pop(prefix, None)
+        elif not is_retry:
+            self._uses[prefix] = self._uses.get(prefix, 0) + 1
 
     def apply(self, heartbeat: Heartbeat, now_ms: float, reset: bool) -> None:
         """Apply a heartbeat's changes. With `reset`, they replace everything known about its worker."""

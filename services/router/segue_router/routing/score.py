@@ -3,7 +3,7 @@
     score = TTFT + decode + interference + copy
 
     TTFT           The predicted time to its first token.
-    decode         The time by which the worker's other sequences slow its answer, and by which it slows theirs.
+    decode         The time by which the worker's other sequences slow its answer.
     interference   The time for which its prefill and restore stall other requests.
     copy           The price of putting a prefix on a second device.
 
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import median
+from statistics import median_high
 from typing import NamedTuple
 
 from segue.protocol.messages import GenerationRequest
@@ -171,7 +171,8 @@ def worker_terms(
     corrected = [rate * view.costs.prefill_correction for view, rate in zip(views, reported, strict=True)]
     calibrated = snap_to_median(corrected, SNAP_TOLERANCE)
     rates = zip(views, reported, calibrated, snap_to_median(corrected, _DEVICE_TOLERANCE), strict=True)
-    typical_step_ms = median([view.costs.shortest_step_ms for view in views])
+    shortest_steps_ms = [view.costs.shortest_step_ms for view in views if view.costs.shortest_step_ms]
+    typical_step_ms = median_high(shortest_steps_ms or [0.0])
     mean_batch_size = sum([view.rank_batch_size for view in views]) / len(views)
     recompute_factor = min(mean_batch_size, _MAX_RECOMPUTE_FACTOR)
     copy_share = min(1.0, (mean_batch_size + 1) / _FULL_COPY_PRICE_BATCH_SIZE)

@@ -50,7 +50,8 @@ def shortlist(
 
     # Only workers that tie with the best or are among the `places` best can get a place, so only they are hashed.
     lowest_ms = nsmallest(places, estimates.values())
-    tied_up_to_ms = tie_limit_ms(lowest_ms[0])
+    best_worker = min(estimates, key=estimates.__getitem__)
+    tied_up_to_ms = tie_limit_ms(lowest_ms[0], eligible[best_worker].decode_ms)
     cutoff_ms = max(tied_up_to_ms, lowest_ms[-1])
     contenders = [worker for worker, estimate_ms in estimates.items() if estimate_ms <= cutoff_ms]
 

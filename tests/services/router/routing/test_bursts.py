@@ -137,3 +137,7 @@ def test_a_retried_request_counts_as_one_use_of_its_prefix() -> None:
         fleet.account(LoadReleased(AssignmentId("r0", attempt)), now_ms=0)
     assert offer(fleet, member(1)).worker == "w0"
     assert fleet.prefix_index.expected_uses(plan.prompt.device_prefix) == 2
+
+    copying = next(option.candidate for option in plan.ranked if option.candidate.worker != "w0")
+    fleet.account(LoadAssumed(AssignmentId("r0", 4), copying, plan.prompt), now_ms=0)
+    assert fleet.prefix_index.expected_uses(plan.prompt.device_prefix) == 1

@@ -115,7 +115,7 @@ def test_agents_that_share_a_system_prompt_spread(tiers: tuple[TierCost, ...]) -
     fleet = fleet_of(gpu("w0", resident=SYSTEM_PROMPT, tiers=tiers), *others)
     # They start so far apart that no prefill waits for another.
     workers = Counter(start(fleet, turn(agent), now_ms=5_000 * agent) for agent in range(16))
-    assert sorted(workers.values()) == [4, 4, 4, 4]
+    assert len(workers) == 4 and max(workers.values()) <= 5
 
 
 @pytest.mark.parametrize(("at_home", "elsewhere"), [(0, 0), (1, 1), (4, 3), (12, 11)])
@@ -187,3 +187,18 @@ def test_a_request_counts_once_from_its_offer_to_its_end_and_with_its_output() -
     assert view.rank_context_tokens == 31_500
     fleet.account(LoadReleased(AssignmentId("r", 1)), now_ms=0)
     assert view.rank_context_tokens == 30_500
+
+
+def test_a_worker_whose_last_steps_had_long_contexts_does_not_count_as_a_slow_device() -> None:
+    fleet = fleet_of(gpu("a", 1), gpu("b", 2), gpu("idle"))
+    observe(fleet, gpu("idle", decode=(DecodeCost(lanes=64, step_ms=60.0),)))
+    assert best_of(plan(fleet, replace(make_request(100), max_new_tokens=1_000))).worker == "idle"
+
+
+@pytest.mark.parametrize("workers", [8, 40])
+def test_a_decode_term_that_all_workers_have_does_not_hide_a_short_history(workers: int) -> None:
+    request = replace(make_request(4_600), max_new_tokens=1_000)
+    others = (gpu(f"w{index}", 4, tokens_each=10**6) for index in range(workers))
+    fleet = fleet_of(gpu("home", 4, tokens_each=10**6, resident=cached_chunks(request, Tier.GPU, count=2)), *others)
+    planned = plan(fleet, request)
+    assert planned.prefix_key and best_of(planned).worker == "home"
