@@ -163,8 +163,9 @@ class Scorer:
         overhead_ms = self._fleet.overhead.overhead_ms(match.fingerprint, tier)
         first_token_ms = max(view.first_step_ms + overhead_ms, view.first_step_ms * _MIN_FIRST_STEP_SHARE)
         longest = self._longest
-        if match.resident_prefix(view.worker).tokens > resident_tokens:
-            longest = longest._replace(uses=1)  # Later requests gain nothing from a second copy on the same worker.
+        unused_tokens = match.resident_prefix(view.worker).tokens - resident_tokens
+        if unused_tokens > 0:  # They are on this device anyway, so they are neither charged nor credited as a copy.
+            longest = longest._replace(device_tokens=longest.device_tokens - unused_tokens, uses=1)
         scored = score(
             terms,
             longest,
