@@ -8,7 +8,7 @@ It goes by these fields:
 - A candidate's score is `ttft_ms + decode_ms + interference_ms + copy_ms`. The lowest score wins.
 - `pruned` counts the workers that were not ranked, by reason. The reason `not-preferred` means that the router
   considered only the worker that had just computed the same input.
-- `avoid` names the workers that were ranked last, because they had recently failed this request.
+- `avoid` names the workers that were ranked last, whatever their scores.
 """
 
 from __future__ import annotations
@@ -76,7 +76,8 @@ def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) 
     # The rival's score was about as low or lower, so something else decided.
     detail = f"score {scores}"
     if rival.worker in record.avoid and worker not in record.avoid:
-        return f"{worker} was chosen because {rival.worker} had just failed this request ({detail})."
+        cause = "had just failed this request or was held for a waiting stream"
+        return f"{worker} was chosen because {rival.worker} {cause} ({detail})."
     if record.ranked[0].worker != worker:
         return f"{worker} was chosen because {record.ranked[0].worker} could no longer take the offer ({detail})."
     return f"{worker} won a tie ({detail}). Ties go to the longest prefix on the device, then by a hash."

@@ -6,7 +6,7 @@ A decision record describes one plan. protos/segue/v1/decisions.proto explains a
     pruned           The number of workers and candidates that were not ranked, by reason.
     resumed_at       The number of generated tokens that were delivered before this plan.
     facts_revision   The etcd revision of the chunk lookup, or 0 if the router used only its cached catalog entries.
-    avoid            The workers that were ranked last, because they had recently failed this request.
+    avoid            The workers that were ranked last, whatever their scores.
 """
 
 from __future__ import annotations

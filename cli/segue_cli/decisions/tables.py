@@ -4,7 +4,7 @@ A decision record lists the candidates, best first (`ranked`), and the attempts.
 `ranked`. A resumed stream's input is its prompt plus the `resumed_at` tokens that it had already generated.
 
 `pruned` counts the workers and candidates that were not ranked. `avoid` names the workers that were ranked last,
-because they had recently failed the request. `facts_revision` is the etcd revision of the router's chunk lookup.
+whatever their scores. `facts_revision` is the etcd revision of the router's chunk lookup.
 """
 
 from __future__ import annotations

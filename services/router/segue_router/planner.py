@@ -23,7 +23,7 @@ These fields of the effect decide how a request is planned:
     reserve_if_declined  The request is starved, so one worker should keep capacity free for it.
     skip_fast_path       Rank all workers, even if one has most of the prompt on its device.
     suspect              Set if the prompt may have crashed a worker.
-    avoid                The workers that recently failed the request.
+    avoid                The workers to rank last.
 
 `Planner.explain` plans a hypothetical request for the `Explain` RPC, without the state machine.
 """

@@ -24,7 +24,7 @@ def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> decisions
         (decision([51, 50]), "w0 won a tie"),
         (decision([50]), "w0 was the only worker"),
         (decision([50], pruned=[{"reason": "not-preferred", "count": 1}]), "w0 had just computed this input"),
-        (decision([900, 50], avoid=["w1"]), "w0 was chosen because w1 had just failed this request"),
+        (decision([900, 50], avoid=["w1"]), "w0 was chosen because w1 had just failed this request or was held"),
         (decision([50, 0], avoid=["w1"]), "w0 took over the stream from w1, which was draining."),
         (decision([0, 0]), "w0 got the first offer without a predicted TTFT."),
         (decision([50, 900], choice=1), "w1 was chosen because w0 could no longer take the offer"),

@@ -116,7 +116,7 @@ class Decision:
     ranked: tuple[RankedCandidate, ...]
     pruned: tuple[Pruned, ...]  # The number of workers and candidates that routing rejected, by reason.
     attempts: tuple[AttemptRecord, ...]
-    avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
+    avoid: tuple[str, ...] = ()  # From `PlanRequested`.
     revision: int = 0  # Catalog revision of the chunk lookup, or 0 if only cached entries were used.
     prefetch: bool = False  # Whether the request is the prefetch of a handover.
 
@@ -129,7 +129,7 @@ class PlanRequested:
         request: The request as the next attempt would run it, including the tokens already delivered.
         fingerprint: The variant that generated the stream's latest token. It is preferred, and only variants with the
             same weights hash may continue. Empty allows any variant of the model.
-        avoid: Workers to rank last, because they recently failed this request or are held for a stream.
+        avoid: Workers to rank last, as `decisions.proto` defines them.
         query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
         skip_fast_path: Rank all workers. The last plan took the fast path, which ranks only those that have the prefix
             on their device, and all of them have failed.

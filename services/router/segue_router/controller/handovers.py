@@ -20,8 +20,9 @@ stream is offered to the draining worker again.
 
 If something else happens before the switch:
 
-    The prefetch is declined or fails.   The stream runs on, and its handover begins again a little later.
     The prefetch finds no capacity.      It waits in the fair queue, and is cancelled after `MAX_WAIT_MS`.
+    It is declined for lack of pages.    It waits likewise.
+    It is otherwise declined, or fails.  The stream runs on, and its handover begins again a little later.
     The worker responds again.           The prefetch is cancelled.
     The request is cancelled or fails.   The prefetch is cancelled.
     The answer is complete.              A long conversation's accepted prefetch finishes, for the next turn.

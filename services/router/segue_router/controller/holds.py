@@ -10,21 +10,27 @@ could run it, until it is accepted or ends:
     10,000                      stream, 9,000          is accepted, which ends the hold
      1,000                      new, 500               is accepted
 
+A request is first planned as if there were no holds. If its best candidate is held, it is planned again with the held
+workers ranked last. The two predictions of TTFT then decide whether it goes elsewhere at once (`wait_end_ms`).
+
 Holds cannot deadlock. They never apply to a request that can have a hold itself, nor to a starved request on the worker
 that already reserves capacity for it.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from enum import Enum, auto
 from typing import NamedTuple
 
+from segue.protocol.messages import Candidate
 from segue_router.controller.starvation import StarvationClock
 from segue_router.controller.state import RequestState
 
 MAX_HANDOVER_HOLD_MS = 3_000.0
 """Handovers hold a request back for at most this long, however many of them follow one another."""
+_MIN_GAIN_MS = 500.0  # A hold seldom ends before the next heartbeat, so a smaller gain in TTFT is not worth a wait.
 
 
 class _Kind(Enum):
@@ -71,7 +77,7 @@ class Holds:
             del self._counts[key]
         return True
 
-    def closed_workers(self, state: RequestState, clock: StarvationClock | None, now_ms: float) -> set[str]:
+    def held_workers(self, state: RequestState, clock: StarvationClock | None, now_ms: float) -> set[str]:
         """Return the workers that must not get an offer of a request now. `clock` is its own, if it has one."""
         must_yield = state.is_new or state.request.is_background
         if not self._counts or not must_yield:
@@ -87,3 +93,18 @@ class Holds:
         if clock is not None:
             workers.discard(clock.reserved_on)
         return workers
+
+
+def wait_end_ms(state: RequestState, alternative: Candidate, held_workers: set[str]) -> float:
+    """Return until when a request should wait for its held candidate instead of taking `alternative`, or -inf.
+
+    It waits no longer than the held worker would save it, nor than a handover could hold it back.
+    """
+    held = state.wait.held_candidate
+    if held is None or held.worker not in held_workers:
+        return -math.inf
+
+    gain_ms = alternative.ttft_ms - held.ttft_ms
+    if gain_ms < _MIN_GAIN_MS:
+        return -math.inf
+    return state.wait.first_held_ms + min(gain_ms, MAX_HANDOVER_HOLD_MS)

@@ -130,7 +130,7 @@ from segue_router.controller.handovers import (
     prepares_next_turn,
     record_completed_prefetch,
 )
-from segue_router.controller.holds import Holds
+from segue_router.controller.holds import Holds, wait_end_ms
 from segue_router.controller.offer_windows import OfferWindows
 from segue_router.controller.output import UNBOUND, Output
 from segue_router.controller.quarantine import SUSPECT_RECHECK_MS, Quarantine, prompt_key
@@ -520,9 +520,11 @@ class RouterMachine:
         state.phase = Phase.PLANNING
         waiter = state.wait.checked_out
         clock = self._starvation.clock_of(state)
-        # The plan ranks held workers last, so that they displace no other candidate. `_offer_next` skips them.
-        closed_workers = self._holds.closed_workers(state, clock, self._now)
-        state.plan_avoids = (*failures.avoid, *sorted(closed_workers.difference(failures.avoid)))
+        state.plan_avoids = failures.avoid
+        if state.wait.first_held_ms < math.inf:
+            # Rank held workers last, so that they displace no other candidate. `_offer_next` skips them.
+            held_workers = self._holds.held_workers(state, clock, self._now)
+            state.plan_avoids += tuple(sorted(held_workers.difference(failures.avoid)))
         self._effects.append(
             PlanRequested(
                 request_id=state.request_id,
@@ -578,7 +580,7 @@ class RouterMachine:
             return
 
         state.wait.obstacle = obstacle
-        state.wait.awaited_workers = plan.awaited_workers
+        state.wait.workers_to_hold = plan.workers_to_hold
         if not self._join_backlog_or_shed(state, plan.demand):
             return
         if obstacle.kind is ObstacleKind.NO_CAPACITY:
@@ -619,12 +621,16 @@ class RouterMachine:
         return self._error(state, kind.code, obstacle.detail)
 
     def _wait_for_capacity(self, state: RequestState) -> bool:
-        """Queue a request like `_enqueue`. A new interactive request waits for at most `max_queue_wait_ms`."""
-        if not state.is_new or state.request.is_background or state.wait.waited_for_worker:
-            return self._enqueue(state, WaitReason.CAPACITY)
+        """Queue a request like `_enqueue`. At the queue's limit it is planned once more, and is shed if that fails."""
+        remaining_ms = self._shed_at_ms(state) - self._now
+        state.wait.is_overdue = remaining_ms <= 0 and state.wait.checked_out is not None
+        return self._enqueue(state, WaitReason.CAPACITY, timeout_ms=max(0.0, remaining_ms))
 
-        shed_at_ms = state.submitted_ms + _SHED_AT_FRACTION * self.config.max_queue_wait_ms
-        return self._enqueue(state, WaitReason.CAPACITY, timeout_ms=max(0.0, shed_at_ms - self._now))
+    def _shed_at_ms(self, state: RequestState) -> float:
+        """Return when a request's wait for capacity must end. Only a new interactive request has such a limit."""
+        if not state.is_new or state.request.is_background or state.wait.waited_for_worker:
+            return math.inf
+        return state.submitted_ms + _SHED_AT_FRACTION * self.config.max_queue_wait_ms
 
     def _wait_for_worker(self, state: RequestState, obstacle: Obstacle) -> None:
         """Queue a request that no ready worker can run, or fail it if it has waited as long as it may."""
@@ -661,8 +667,8 @@ class RouterMachine:
         if request.prefetch:  # It stays out of the backlog, so that it causes no request to be shed.
             return True
 
-        is_new = state.plans_requested == 1 and not state.wait.admitted
-        if is_new:
+        may_shed = state.plans_requested == 1 and not state.wait.admitted
+        if may_shed:
             wait = self._backlog.wait(request, state.wait.arrival, demand)
             limit_ms = self.config.max_queue_wait_ms
             if wait.is_too_long(limit_ms):
@@ -691,10 +697,18 @@ class RouterMachine:
         if state.prefetch_for is not None and self._end_prefetch_if_futile(state.prefetch_for):
             return
 
-        closed_workers = self._holds.closed_workers(state, self._starvation.clock_of(state), self._now)
-        if closed_workers and any(plan.ranked[index].candidate.worker in closed_workers for index in plan.remaining):
+        held_workers = self._holds.held_workers(state, self._starvation.clock_of(state), self._now)
+        if held_workers and any(plan.ranked[index].candidate.worker in held_workers for index in plan.remaining):
+            is_first_hold = state.wait.first_held_ms == math.inf
             state.wait.first_held_ms = min(state.wait.first_held_ms, self._now)
-            plan.keep_candidates(lambda candidate: candidate.worker not in closed_workers)
+            best_candidate = plan.ranked[plan.remaining[0]].candidate
+            if is_first_hold and best_candidate.worker in held_workers:
+                # The plan may lack the best worker that is not held, for example because it took the fast path.
+                state.wait.held_candidate = best_candidate
+                self._record_decision(state)
+                self._request_plan(state, query_catalog=plan.source.is_fast_path)
+                return
+            plan.keep_candidates(lambda candidate: candidate.worker not in held_workers)
 
         workers_seem_full = plan.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in plan.records)
         if workers_seem_full:
@@ -714,7 +728,11 @@ class RouterMachine:
             return
 
         best = plan.ranked[plan.remaining[0]]
-        if self._offer_windows.can_offer(state.request_id, best.candidate.process):
+        wait_until_ms = min(wait_end_ms(state, best.candidate, held_workers), self._shed_at_ms(state))
+        if self._now < wait_until_ms:  # A held worker would be much faster.
+            self._record_decision(state)
+            self._enqueue(state, WaitReason.CAPACITY, timeout_ms=wait_until_ms - self._now)
+        elif self._offer_windows.can_offer(state.request_id, best.candidate.process):
             self._send_offer(state, best)
         else:
             self._record_decision(state)
@@ -1067,7 +1085,7 @@ class RouterMachine:
 
         Args:
             process: The worker for whose offer slot the request waits.
-            timeout_ms: After this time, a request that waits for capacity is shed, and any other is woken.
+            timeout_ms: After this time, the request is woken, or is shed if it `is_overdue`.
         """
         self._offer_windows.release_slot(state.request_id)
         waiter = state.queue_entry(reason, process)
@@ -1096,7 +1114,7 @@ class RouterMachine:
         state = self._live_request(event.request_id)
         self._ignore_if(RouterFence.STALE_PLAN, event.plan_id != state.plan_id)
         self._ignore_if(RouterFence.WRONG_PHASE, state.wait.timer is None)
-        if self.wait_reason(state.request_id) is not WaitReason.CAPACITY:
+        if not state.wait.is_overdue:
             self._wake(self._queue.checkout_request(state.request_id))
             return
 
@@ -1124,6 +1142,7 @@ class RouterMachine:
             raise ControllerBugError(state.phase.value, Trigger.WOKEN.value, "a queued request that does not wait")
         self._cancel_wait_timer(state)
         state.wait.checked_out = waiter
+        state.wait.is_overdue = False
 
         # The cached result of the earlier catalog lookup still serves, with two exceptions:
         # - A fast-path plan did not look up the whole prompt.
@@ -1301,7 +1320,7 @@ class RouterMachine:
     def _end_prefetch_if_futile(self, handover: Handover) -> bool:
         """End a prefetch instead of offering it, if it has no useful candidate left. Return whether it has ended.
 
-        Its handover begins again later. That costs less than queueing, and being declined at every heartbeat.
+        Its handover begins again later. If its last candidate only lacked pages, it goes on, to queue and hold workers.
         """
         prefetch = handover.prefetch
         prefetch.plan.keep_candidates(lambda candidate: candidate.process not in self._handovers.leaving)
@@ -1309,7 +1328,9 @@ class RouterMachine:
         if broke_off:
             handover.stream.moves.broken_prefetches += 1
 
-        is_futile = broke_off or not prefetch.plan.remaining or not handover.is_streaming
+        plan = prefetch.plan
+        lacked_pages = bool(plan.records) and plan.records[-1].decline is DeclineReason.INSUFFICIENT_PAGES
+        is_futile = broke_off or not (plan.remaining or lacked_pages) or not handover.is_streaming
         if is_futile:
             self._end_request(prefetch, CancelledDelivery(prefetch.request_id))
         return is_futile
@@ -1461,7 +1482,7 @@ def _must_wait_for_prefetch(handover: Handover) -> bool:
 def _workers_to_hold(state: RequestState, reason: WaitReason) -> tuple[str, ...]:
     """Return the workers for whose capacity a queued stream waits."""
     if reason is WaitReason.CAPACITY:
-        return state.wait.awaited_workers
+        return state.wait.workers_to_hold
     if reason is WaitReason.PREFETCH:  # It needs the pages that its prefetch is about to release.
         return (state.moves.prepared_worker,)
     return ()

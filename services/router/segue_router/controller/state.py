@@ -281,8 +281,10 @@ class QueueWait:
     # Whether it has ever waited for a worker to start. That worker may need long for all such requests, so their wait
     # for its capacity has no limit.
     waited_for_worker: bool = False
+    is_overdue: bool = False  # Whether it was woken in vain at or after the queue's limit, and is about to be shed.
     first_held_ms: float = math.inf  # When a hold first kept it from one of its candidates.
-    awaited_workers: tuple[str, ...] = ()  # From its latest plan, whether or not that had candidates.
+    held_candidate: Candidate | None = None  # Its best candidate at that time, if that one was held.
+    workers_to_hold: tuple[str, ...] = ()  # From its latest plan, whether or not that had candidates.
 
 
 @dataclass(slots=True, eq=False)
@@ -411,7 +413,7 @@ class RequestState:
             avoid=self.plan_avoids,
         )
         self.wait.obstacle = None
-        self.wait.awaited_workers = plan.awaited_workers
+        self.wait.workers_to_hold = plan.workers_to_hold
         self.wait.no_worker_since_ms = None
 
     def begin_attempt(self, now_ms: float) -> Attempt:

@@ -43,7 +43,7 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2
         prompt_tokens=decision.prompt_tokens,
         resumed_at=decision.resumed_at,
         facts_revision=decision.revision,  # The etcd revision of the chunk lookup, or 0 if only the cache was used.
-        avoid=decision.avoid,  # The workers that ranked last because they had recently failed the request.
+        avoid=decision.avoid,
     )
 
     for option in decision.ranked:

@@ -84,7 +84,7 @@ class Coverage:
             plan: The result of routing.
             pinned: The variant that generated the stream's latest token, or empty.
             fingerprints: The variants of the request's model name.
-            avoid: Workers that recently failed the request. They rank last.
+            avoid: Workers to rank last.
             same_weights: The variants that may continue the stream in place of `pinned`.
         """
         if plan.obstacle is None or plan.obstacle.kind not in (ObstacleKind.NO_WORKER, ObstacleKind.INVALID):

@@ -29,7 +29,7 @@ from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import PrefixMatch
 from segue_router.routing.pick import rendezvous_hash
 
-MAX_AWAITED_WORKERS = 8
+MAX_HELD_WORKERS = 8
 """Limits the workers that one stream holds, so that a very long stream does not empty a whole fleet for itself."""
 
 
@@ -43,7 +43,7 @@ class FilterContext:
         admission_tokens: The KV cache that a worker sets aside when it admits the request, for the input and the first
             output tokens.
         failed: The workers that have failed this request.
-        avoid: The workers that have declined or failed it since its last token.
+        avoid: The workers to rank last. They include all that have declined it since its last token.
         suspended: The workers that get no requests for a while because they have failed too many. A worker is left out
             if it may get this request as a test of its recovery.
         draining_holders: The draining workers that may still take the request. See `find_draining_holders`.
@@ -264,33 +264,41 @@ def _fits_on_staying_worker(match: PrefixMatch, fleet: Fleet, now_ms: float) -> 
     return bool(filter_workers(fleet.views().values(), context).accepted)
 
 
-def find_awaited_workers(views: Collection[WorkerView], contexts: Sequence[FilterContext]) -> tuple[str, ...]:
-    """Return workers that could run an interrupted stream or a prefetch once their other requests have ended.
+def find_workers_to_hold(views: Collection[WorkerView], contexts: Sequence[FilterContext]) -> tuple[str, ...]:
+    """Return the busy workers that could run an interrupted stream or a prefetch, and lack the fewest pages for it.
 
-    `contexts` has one item for each variant that the request may use. Other kinds of request await no worker.
+    `contexts` has one item for each variant that the request may use. Other kinds of request hold no worker.
     """
     if not contexts or not contexts[0].request.interrupted:
         return ()
 
-    workers = set()
+    sort_keys: dict[str, tuple[int, int, int]] = {}
     for context in contexts:
-        suitable = filter_workers(views, context, ignore_capacity=True).accepted
-        # No more capacity can come free on an idle worker.
-        workers.update([view.worker for view in suitable if view.batch_size and not view.draining])
+        for view in filter_workers(views, context, ignore_capacity=True).accepted:
+            if not view.batch_size or view.draining:  # No more capacity can come free on an idle worker.
+                continue
+            resident_tokens = context.match.resident_prefix(view.worker).tokens
+            # Ties go to the longest prefix. The hash then gives a stream the same workers in each of its plans.
+            tiebreak = rendezvous_hash(context.request.request_id, view.worker)
+            key = (_missing_pages(view, context, resident_tokens), -resident_tokens, tiebreak)
+            sort_keys[view.worker] = min(key, sort_keys.get(view.worker, key))
 
-    # The hash gives a stream the same workers in each of its plans, and spreads different streams over the fleet.
-    request_id = contexts[0].request.request_id
-    ordered = sorted(workers, key=lambda worker: rendezvous_hash(request_id, worker))
-    return tuple(ordered[:MAX_AWAITED_WORKERS])
+    ordered = sorted(sort_keys, key=sort_keys.__getitem__)
+    return tuple(ordered[:MAX_HELD_WORKERS])
 
 
 def can_allocate(view: WorkerView, context: FilterContext, resident_tokens: int) -> bool:
     """Return whether free and evictable pages suffice to admit the request, if it reuses `resident_tokens`."""
+    return view.worker in context.capacity_exempt or not _missing_pages(view, context, resident_tokens)
+
+
+def _missing_pages(view: WorkerView, context: FilterContext, resident_tokens: int) -> int:
+    """Return how many more pages must come free before the worker can admit the request."""
     pages = view.load.pages
     page_tokens = view.heartbeat.page_tokens or 1
     is_capacity_unknown = not pages.total
-    if is_capacity_unknown or view.worker in context.capacity_exempt:
-        return True
+    if is_capacity_unknown:
+        return 0
 
     # The pages of the reused prefix cannot also be evicted. But if running requests share them, as they do a system
     # prompt, they are not among the evictable ones. Only the worker knows, so assume that until it has declined.
@@ -305,4 +313,4 @@ def can_allocate(view: WorkerView, context: FilterContext, resident_tokens: int)
     needed = pages_needed(
         context.prompt_tokens, output_tokens + view.load.headroom_tokens, page_tokens, resident_tokens
     )
-    return needed <= view.free_pages + evictable
+    return max(0, needed - view.free_pages - evictable)

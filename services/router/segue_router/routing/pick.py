@@ -33,7 +33,7 @@ def rank(
     Args:
         request_id: Hashed with each worker's id to break ties.
         candidates: Scored candidates, possibly several per worker.
-        avoid: Workers that recently failed this request. They rank behind all others.
+        avoid: Workers to rank behind all others.
         prefix_key: The result of `new_prefix_key`. If it is set, its hash alone breaks ties.
     """
 

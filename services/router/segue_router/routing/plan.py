@@ -76,7 +76,7 @@ class Plan:
         prefix_key: The hash that ordered near ties in place of the request id, or empty (`pick.new_prefix_key`).
         demand: Set if any worker serves the model, even if none has capacity now.
         reserve_on: For a starved request, the worker that is asked to reserve capacity if it declines. Otherwise empty.
-        awaited_workers: For an interrupted stream or a prefetch, the workers that it holds if it has to queue.
+        workers_to_hold: For an interrupted stream or a prefetch, the workers that it holds if it has to queue.
         prompt: Passed to the fleet with each offer, until one is accepted.
     """
 
@@ -88,5 +88,5 @@ class Plan:
     prefix_key: str = ""
     demand: Demand | None = None
     reserve_on: str = ""
-    awaited_workers: tuple[str, ...] = ()
+    workers_to_hold: tuple[str, ...] = ()
     prompt: PlannedPrompt = field(default=NO_PROMPT, repr=False)

@@ -32,8 +32,8 @@ from segue_router.routing.filters import (
     FilterContext,
     filter_context,
     filter_workers,
-    find_awaited_workers,
     find_draining_holders,
+    find_workers_to_hold,
 )
 from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import NO_PREFIX, HashedPrompt, PrefixMatch, match_prefix
@@ -58,7 +58,7 @@ def plan_request(
         prompts: The prompt hashed for each variant of the requested model; empty if the model is unknown.
         fleet: The router's view of the workers.
         now_ms: The router's clock.
-        avoid: Workers that recently failed this request. They rank last.
+        avoid: Workers to rank last.
         only_worker: If set, no other worker is considered.
     """
     if only_worker is None:
@@ -101,7 +101,7 @@ def _run_pipeline(
         for match in matches
     ]
 
-    awaited_workers = find_awaited_workers(allowed, contexts)
+    workers_to_hold = find_workers_to_hold(allowed, contexts)
 
     # Filter and score.
     scored = _filter_and_score(allowed, contexts, fleet, now_ms, avoid, pruned)
@@ -109,7 +109,7 @@ def _run_pipeline(
         demands = (estimate_demand(match, fleet, best=None) for match in matches)
         demand = next((demand for demand in demands if demand is not None), None)
         obstacle = _obstacle(request, prompts, pruned)
-        return Plan(pruned=_pruned_counts(pruned), obstacle=obstacle, demand=demand, awaited_workers=awaited_workers)
+        return Plan(pruned=_pruned_counts(pruned), obstacle=obstacle, demand=demand, workers_to_hold=workers_to_hold)
 
     # Pick.
     ranked = rank(request.request_id, scored.candidates, avoid, scored.prefix_key)
@@ -124,7 +124,7 @@ def _run_pipeline(
         pruned=_pruned_counts(pruned),
         prefix_key=scored.prefix_key,
         demand=estimate_demand(best_match, fleet, best),
-        awaited_workers=awaited_workers,
+        workers_to_hold=workers_to_hold,
         prompt=PlannedPrompt(
             chunks={prompt.model.fingerprint: prompt.chain.chunks for prompt in prompts},
             device_prefix=scored.longest.device_hash,
@@ -242,7 +242,7 @@ def with_starvation_reservation(
     ranked = (*plan.ranked[: fleet.config.max_ranked - 1], chosen_plan.ranked[0])
     base = plan if plan.ranked else chosen_plan  # A plan without candidates has an obstacle, which must go.
     return replace(
-        base, ranked=ranked, pruned=plan.pruned, reserve_on=chosen.worker, awaited_workers=plan.awaited_workers
+        base, ranked=ranked, pruned=plan.pruned, reserve_on=chosen.worker, workers_to_hold=plan.workers_to_hold
     )
 
 

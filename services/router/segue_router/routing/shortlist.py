@@ -35,7 +35,7 @@ def shortlist(
         tokens on device   0      16     0      8,000
         result             third  second out    first
 
-    The workers in `avoid` have recently failed the request, and get only the places that are left over.
+    The workers in `avoid` get only the places that are left over.
     """
     eligible = {terms.view.worker: terms for terms in workers}
     avoided = [eligible.pop(worker) for worker in sorted(avoid) if worker in eligible]  # Moves them out of `eligible`.

@@ -64,7 +64,7 @@ def plan_steps(
         prompts: The prompt hashed for each variant of the requested model; empty if the model is unknown.
         fleet: The router's view of the workers.
         clock: Returns the router's time in ms.
-        avoid: Workers that recently failed this request. They rank last.
+        avoid: Workers to rank last.
         skip_fast_path: Rank all workers, even if one has most of the prompt on its device.
         reserve_if_declined: The request is starved, so one worker should reserve capacity for it if all decline.
         suspect: Set if the prompt may have crashed a worker.

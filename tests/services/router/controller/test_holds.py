@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -21,15 +22,20 @@ from segue_router.controller.holds import MAX_HANDOVER_HOLD_MS
 from segue_router.controller.state import Phase
 from segue_router.routing.fleet import LeavingWorkers
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
-from tests.services.router.controller.driver import Driver, candidate_on
+from tests.services.router.controller.driver import PREDICTED_TTFT_MS, Driver, candidate_on
 
-FULL = Plan(obstacle=Obstacle(ObstacleKind.NO_CAPACITY, "full"), awaited_workers=("a",))
+FULL = Plan(obstacle=Obstacle(ObstacleKind.NO_CAPACITY, "full"), workers_to_hold=("a",))
 NO_WORKER = Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, "none", max_wait_ms=600_000.0))
 DRAINING = LeavingWorkers(draining=(("old", 1),), staying_workers=1)
 
 
 def fits_on(*workers: str, **fields: Any) -> Plan:
     return Plan(tuple(RankedCandidate(candidate_on(worker)) for worker in workers), **fields)
+
+
+def slower_on_b(loss_ms: float) -> Plan:
+    slower = replace(candidate_on("b"), ttft_ms=PREDICTED_TTFT_MS + loss_ms)
+    return Plan((RankedCandidate(candidate_on("a")), RankedCandidate(slower)))
 
 
 class Router(Driver):
@@ -63,6 +69,11 @@ class Router(Driver):
     def preempt(self, offer: Offer) -> None:
         self.feed(events.ResultReceived("old", Result(offer.assignment, offer.epoch, ResultStatus.PREEMPTED)))
         assert self.machine.phase("stream") is Phase.WAITING
+
+    def expire_wait(self, name: str) -> None:
+        timer = self.wait_timer(name)
+        self.now += timer.after_ms
+        self.feed(timer.timer.event())
 
     def offers_of(self, name: str) -> list[str]:
         return [sent.worker for sent in self.all(effects.SendOffer) if sent.offer.request.request_id == name]
@@ -107,6 +118,46 @@ def test_other_tenants_and_other_streams_are_not_held_back(fields: dict[str, Any
     router.arrive("new", fits_on("a"))
     router.arrive("other", fits_on("a"), **fields)
     assert router.offers_of("other") == ["a"] and not router.offers_of("new")
+
+
+def test_a_request_waits_for_a_much_faster_worker_until_the_hold_ends() -> None:
+    router = with_waiting_stream()
+    router.arrive("new", slower_on_b(3_000.0))
+    assert next(plan for plan in router.all(effects.PlanRequested) if plan.request_id == "new").avoid == ()
+    router.arrive("loses-little", slower_on_b(100.0))
+    assert router.offers_of("loses-little") == ["b"] and not router.offers_of("new")
+
+    router.replan("stream", fits_on("a"))
+    router.reply()
+    assert router.offers_of("new") == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("held_at_ms", "loss_ms", "leaves_at_ms"),
+    [(0.0, 1_000.0, 1_000.0), (0.0, 60_000.0, MAX_HANDOVER_HOLD_MS), (14_000.0, 60_000.0, 14_250.0)],
+    ids=["no-longer-than-it-saves", "a-few-seconds", "instead-of-being-shed"],
+)
+def test_the_wait_for_a_faster_held_worker_is_limited(held_at_ms: float, loss_ms: float, leaves_at_ms: float) -> None:
+    router = with_waiting_stream()
+    router.arrive("new", FULL)
+    router.now = held_at_ms
+    router.replan("new", slower_on_b(loss_ms))
+    assert not router.offers_of("new")
+    router.expire_wait("new")
+    assert router.offers_of("new") == ["b"] and router.now == leaves_at_ms
+
+
+def test_a_prefetch_that_is_declined_for_lack_of_pages_queues_and_holds_the_worker() -> None:
+    router = Router()
+    router.begin_stream()
+    router.plans["stream.prefetch-1"] = fits_on("a", workers_to_hold=("a",))
+    router.feed(DRAINING)
+    router.decline(DeclineReason.INSUFFICIENT_PAGES)
+    assert router.machine.wait_reason("stream.prefetch-1") is WaitReason.CAPACITY
+
+    router.plans["stream.prefetch-1"] = FULL
+    router.arrive("new", fits_on("a"))
+    assert not router.offers_of("new")
 
 
 def test_a_background_stream_holds_no_worker() -> None:
@@ -191,12 +242,22 @@ def test_a_new_request_is_shed_at_the_queues_limit_however_often_it_is_woken() -
     router.replan("new", fits_on("a"))
     router.decline(DeclineReason.INSUFFICIENT_PAGES)
 
-    timer = router.wait_timer("new")
-    router.now += timer.after_ms
-    router.feed(timer.timer.event())
+    router.expire_wait("new")
+    router.decline(DeclineReason.INSUFFICIENT_PAGES)  # The offer from its last plan.
+    router.expire_wait("new")
     assert router.terminal.code is StatusCode.RESOURCE_EXHAUSTED and router.terminal.retry_after_ms == 15_000
     # After a stream's first keep-alive at 15 s, its status could no longer be 429.
     assert 14_000 < router.now < 15_000
+
+
+def test_a_request_that_no_wake_round_reaches_is_planned_again_before_it_is_shed() -> None:
+    router = Router()
+    for index in range(router.machine.config.max_wakeups_per_slot):
+        router.arrive(f"stream-{index}", FULL, interrupted=True)
+    router.arrive("new", fits_on("b"))
+    assert not router.offers_of("new")
+    router.expire_wait("new")
+    assert router.offers_of("new") == ["b"]
 
 
 def test_streams_background_work_and_requests_that_waited_for_a_worker_have_no_such_limit() -> None:
