@@ -127,7 +127,8 @@ def _run_pipeline(
         workers_to_hold=workers_to_hold,
         prompt=PlannedPrompt(
             chunks={prompt.model.fingerprint: prompt.chain.chunks for prompt in prompts},
-            device_prefix=scored.longest.device_hash,
+            # A prefetch or a resumed stream repeats its own prompt, which does not show that others share it.
+            device_prefix="" if request.interrupted else scored.longest.device_hash,
             preempting_tenant=request.tenant_tag if preempting_workers else None,
             only_peer=_only_peer(best_match, best),
         ),
