@@ -67,8 +67,11 @@ class PrefixIndex:
 
         As in the ski rental problem, the future is assumed to be as long as the past. Each turn of a conversation ends
         in a new prefix, so its result is 1. A system prompt's result grows with each conversation that it begins.
+
+        Each existing copy is evidence of a use too, from whichever router. A prefix thus fills a large fleet quickly.
         """
-        return min(_MAX_EXPECTED_USES, self._uses.get(prefix, 1))
+        copies = len({*self.in_gpu(prefix), *self.arrivals(prefix)})
+        return min(_MAX_EXPECTED_USES, max(copies, self._uses.get(prefix, 1)))
 
     def record_use(self, prefix: str, worker: str, *, is_retry: bool) -> None:
         """Count a request whose longest match is this prefix. If its worker has to copy the prefix, start again."""

@@ -140,4 +140,5 @@ def test_a_retried_request_counts_as_one_use_of_its_prefix() -> None:
 
     copying = next(option.candidate for option in plan.ranked if option.candidate.worker != "w0")
     fleet.account(LoadAssumed(AssignmentId("r0", 4), copying, plan.prompt), now_ms=0)
+    fleet.account(LoadReleased(AssignmentId("r0", 4)), now_ms=0)
     assert fleet.prefix_index.expected_uses(plan.prompt.device_prefix) == 1

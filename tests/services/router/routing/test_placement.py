@@ -118,6 +118,13 @@ def test_agents_that_share_a_system_prompt_spread(tiers: tuple[TierCost, ...]) -
     assert len(workers) == 4 and max(workers.values()) <= 5
 
 
+def test_a_system_prompt_fills_a_large_fleet_with_about_one_request_for_each_worker() -> None:
+    fleet = fleet_of(
+        gpu("w0", resident=SYSTEM_PROMPT, tiers=()), *(gpu(f"w{index}", tiers=()) for index in range(1, 64))
+    )
+    assert len({start(fleet, turn(agent), now_ms=5_000 * agent) for agent in range(80)}) == 64
+
+
 @pytest.mark.parametrize(("at_home", "elsewhere"), [(0, 0), (1, 1), (4, 3), (12, 11)])
 def test_a_conversation_on_an_evenly_loaded_fleet_stays_and_needs_no_lookup(at_home: int, elsewhere: int) -> None:
     others = (gpu(f"w{index}", elsewhere, resident=SYSTEM_PROMPT) for index in range(7))
