@@ -17,6 +17,9 @@ from contextlib import suppress
 LOOPBACK = "127.0.0.1"
 
 _PORT_RANGE = range(2_000, 16_000)
+_MINIO_CONSOLE_PORT = 13_333  # MinIO refuses to serve S3 on it, even if its console is off.
+_FETCH_BAD_PORTS = (2049, 3659, 4045, 4190, 5060, 5061, 6000, 6566, *range(6665, 6670), 6679, 6697, 10080)
+"""Browsers and Node.js clients refuse to connect to these (Fetch Standard, "Port blocking")."""
 _BLOCK_SIZE = 100
 _block_locks: list[socket.socket] = []
 """One socket for each block that this process has reserved. They stay open until the process exits."""
@@ -59,8 +62,11 @@ def free_ports(count: int) -> list[int]:
         if not _unused:
             raise NoFreePortError(count)
 
-        # Skip a port that an unrelated program is using.
         port = _unused.pop()
+        if port == _MINIO_CONSOLE_PORT or port in _FETCH_BAD_PORTS:
+            continue
+
+        # Skip a port that an unrelated program is using.
         with suppress(OSError), socket.socket() as probe:
             probe.bind((LOOPBACK, port))
             ports.append(port)

@@ -41,3 +41,10 @@ def test_a_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "_unused", [free, taken])
     with socket.create_server(("127.0.0.1", taken)):
         assert free_ports(1) == [free]
+
+
+@pytest.mark.parametrize("refused", [pytest.param(13_333, id="minio"), pytest.param(6_000, id="fetch")])
+def test_a_port_that_a_server_or_client_refuses_is_skipped(refused: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    (free,) = free_ports(1)
+    monkeypatch.setattr(ports, "_unused", [free, refused])
+    assert free_ports(1) == [free]
