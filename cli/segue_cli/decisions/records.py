@@ -16,6 +16,8 @@ import re
 from typing import Any, NamedTuple
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
+from segue.protocol.messages import Candidate
+from segue.protocol.wire.convert import from_proto
 
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
@@ -70,7 +72,7 @@ def has_prediction(candidate: common_pb2.Candidate) -> bool:
 
 def score_ms(candidate: common_pb2.Candidate) -> float:
     """Return the value by which the router ranked this candidate, lowest first."""
-    return candidate.ttft_ms + candidate.decode_ms + candidate.interference_ms + candidate.copy_ms
+    return from_proto(Candidate, candidate).score_ms
 
 
 def parse_reason(name: str) -> ReasonFilter:
