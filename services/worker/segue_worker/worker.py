@@ -76,6 +76,7 @@ class Worker:
             max_requests=settings.max_requests,
             lanes=info.lanes,
             step_tokens=info.max_num_batched_tokens,
+            ranks=info.ranks,
             page_tokens=info.page_size,
         )
         bundle = registration.bundle

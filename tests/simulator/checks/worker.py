@@ -501,9 +501,18 @@ def _is_continuation(offer: Offer) -> bool:
     return has_begun or (is_local and candidate.cached_tokens >= LONG_CONVERSATION_TOKENS)
 
 
+def _is_long_prefetch(state: _TrackedAssignment) -> bool:
+    return state.request.prefetch and not state.request.is_background and state.input_tokens > WORKER_CONFIG.step_tokens
+
+
 def _may_await_prefills(state: _TrackedAssignment, live: list[_TrackedAssignment]) -> bool:
-    """Return whether a long prompt may leave a lane idle, because the engine has enough of its tenant's prompts."""
-    prompts = [other.input_tokens for other in live if other.tenant == state.tenant and other.awaits_first_token]
+    """Return whether a request may leave a lane idle, because the engine has enough of its tenant's prompts."""
+    prefilling = [other for other in live if other.tenant == state.tenant and other.awaits_first_token]
+    yields_to_prefetch = _is_long_prefetch(state) or state.request.is_background
+    if yields_to_prefetch and any(map(_is_long_prefetch, prefilling)):
+        return True
+
+    prompts = [other.input_tokens for other in prefilling]
     ahead = sum(prompts) - max(prompts, default=0)
     return state.input_tokens > ACCOUNTING_TOKENS and ahead >= PREFILL_STEPS_AHEAD * WORKER_CONFIG.step_tokens
 

@@ -15,6 +15,7 @@ class WorkerConfig:
         max_requests: The maximum number of assignments. Further offers are declined with QUEUE_FULL.
         lanes: The engine's maximum sequences in one batch.
         step_tokens: The engine's maximum tokens in one step.
+        ranks: The engine's data-parallel ranks, which take their steps side by side.
         page_tokens: The engine's tokens per KV cache page.
         queue_margin_ratio: An offer is declined with QUEUE_LONGER if the real queue exceeds the router's prediction
             by more than this fraction, by more than `queue_margin_ms`, and by more than the prefill time that
@@ -32,6 +33,7 @@ class WorkerConfig:
     max_requests: int = 64
     lanes: int = 8
     step_tokens: int = 512
+    ranks: int = 1
     page_tokens: int = 16
     queue_margin_ratio: float = 0.5
     queue_margin_ms: float = 200.0

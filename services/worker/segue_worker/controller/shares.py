@@ -233,20 +233,30 @@ class _Tenant:
         """Return the background work that holds a resource and can be preempted."""
         return [state for state in self.holders(resource) if _is_background(state) and state.preemptible]
 
-    def next_to_run(self, waiting: list[AssignmentState], step_tokens: int) -> AssignmentState | None:
+    def next_to_run(self, waiting: list[AssignmentState], config: WorkerConfig) -> AssignmentState | None:
         """Return the first of the `waiting` assignments in queue order, or None if none may be submitted now.
 
         Engines prefill in order of submission, so many long prompts would delay every other tenant's first token. Once
         the tenant has `PREFILL_STEPS_AHEAD` steps of prefill queued, only its short prompts may follow.
+
+        Prefetches go before new requests, and a drain sends one after another. The engine therefore gets only one long
+        prefetch for each rank at a time, so that new interactive requests start between them.
         """
         if not waiting:
             return None
 
-        prefills = [tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING]
+        prefills = {state: tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING}
         # The longest prefill may be almost done, so it does not count.
-        queued_tokens = sum(prefills) - max(prefills, default=0)
-        if queued_tokens >= PREFILL_STEPS_AHEAD * step_tokens:
+        queued_tokens = sum(prefills.values()) - max(prefills.values(), default=0)
+        if queued_tokens >= PREFILL_STEPS_AHEAD * config.step_tokens:
             waiting = [state for state in waiting if self._prefill_tokens(state) <= ACCOUNTING_TOKENS]
+
+        def is_long_prefetch(state: AssignmentState, prefill_tokens: int) -> bool:
+            return state.offer.request.prefetch and not _is_background(state) and prefill_tokens > config.step_tokens
+
+        if sum(is_long_prefetch(state, tokens) for state, tokens in prefills.items()) >= config.ranks:
+            interactive = [state for state in waiting if not _is_background(state)]
+            waiting = [state for state in interactive if not is_long_prefetch(state, self._prefill_tokens(state))]
         return min(waiting, key=_queue_order, default=None)
 
     def _prefill_tokens(self, state: AssignmentState) -> int:
@@ -432,7 +442,7 @@ class TenantShares:
         tenant.submit(state)
 
     def _next_to_run(self, tenant: _Tenant, *, has_free_lane: bool = False) -> AssignmentState | None:
-        return tenant.next_to_run(self._waiting(tenant, has_free_lane=has_free_lane), self._config.step_tokens)
+        return tenant.next_to_run(self._waiting(tenant, has_free_lane=has_free_lane), self._config)
 
     def _waiting(self, tenant: _Tenant, *, has_free_lane: bool = False) -> list[AssignmentState]:
         """Return a tenant's assignments that could take a lane. A prefetch takes only a free lane."""

@@ -40,8 +40,11 @@ class Device:
         max_requests: int = 64,
         growth_tokens: int = 10**6,
         context: int = 10**6,
+        ranks: int = 1,
     ) -> None:
-        config = WorkerConfig(max_requests=max_requests, lanes=lanes, page_tokens=1, growth_tokens=growth_tokens)
+        config = WorkerConfig(
+            max_requests=max_requests, lanes=lanes, ranks=ranks, page_tokens=1, growth_tokens=growth_tokens
+        )
         self.machine = WorkerMachine(epoch=7, contexts={"f": context}, config=config)
         self.generated: Counter[AssignmentId] = Counter()
         self.growths = 0

@@ -16,6 +16,11 @@ def prefetch(device: Device, tenant: str, **fields: Any) -> AssignmentId:
     return device.offer(tenant, budget=1, prefetch=True, interrupted=True, **fields)
 
 
+def long_prefetch(device: Device, **fields: Any) -> AssignmentId:
+    """Offer a prefetch that takes two steps, and shares no prefix with another."""
+    return prefetch(device, "a", prompt=1_000, tokens=(100 + len(device.offers),) * 1_000, **fields)
+
+
 @pytest.mark.parametrize("limit", [{"tokens": 4_000}, {"max_requests": 4}], ids=["kv-cache", "max-requests"])
 @pytest.mark.parametrize("tenant", ["a", "b"])
 def test_a_prefetch_claims_no_capacity(limit: dict[str, int], tenant: str) -> None:
@@ -35,6 +40,33 @@ def test_a_prefetch_waits_for_a_free_lane_and_then_goes_before_new_requests() ->
     device.finish(first)
     device.offer("b")
     assert device.started[2] == waiting
+
+
+def test_a_new_request_waits_for_only_one_of_several_long_prefetches() -> None:
+    device = Device()
+    first, second, third = [long_prefetch(device) for _ in range(3)]
+    new = device.offer("a", prompt=1_000)
+    catching_up = prefetch(device, "a", prompt=40)
+    assert device.started == [first, new, catching_up]
+
+    device.finish(first)
+    assert device.started[-1] == second and device.machine.phase(third) is Phase.WAITING
+
+
+def test_each_rank_prefills_one_long_prefetch() -> None:
+    device = Device(ranks=2)
+    prefetches = [long_prefetch(device) for _ in range(3)]
+    assert device.started == prefetches[:2]
+
+
+def test_background_work_neither_blocks_nor_overtakes_a_long_prefetch() -> None:
+    device = Device()
+    background = long_prefetch(device, priority=1)
+    first = long_prefetch(device)
+    second = long_prefetch(device)
+    device.offer("a", priority=1)
+    device.finish(first)
+    assert device.started == [background, first, second]
 
 
 def test_a_waiting_prefetch_does_not_keep_its_tenant_from_claiming_a_lane() -> None:
