@@ -374,6 +374,13 @@ class Candidate:
         """The value by which candidates are ranked, lowest first."""
         return self.ttft_ms + self.decode_ms + self.interference_ms + self.copy_ms
 
+    def suits_draining_worker(self, request: GenerationRequest) -> bool:
+        """Return whether this resumes an interrupted stream, or continues a long conversation that the worker has."""
+        if request.prefetch:
+            return False
+        is_cached_on_worker = self.tier < Tier.PEER and self.cached_tokens >= LONG_CONVERSATION_TOKENS
+        return is_cached_on_worker or (request.resumed and request.interrupted)
+
 
 @dataclass(frozen=True, slots=True)
 class RankedCandidate:

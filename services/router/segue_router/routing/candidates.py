@@ -28,6 +28,7 @@ class Scorer:
     - "capacity": the worker lacks the pages.
     - "break-even": the restore takes too long compared with a prefill of the same tokens.
     - "dominated": the same tier of the same worker has a better candidate.
+    - "draining": the worker would decline the offer, which would also cost the request its other candidates there.
     """
 
     def __init__(
@@ -65,7 +66,13 @@ class Scorer:
             candidates.append(self._candidate(terms, Tier.NONE, NO_PREFIX, resident_tokens=0))
             if not restores:
                 restores = self._restore_candidates(terms, resident_tokens=0)
-        return candidates + restores
+        candidates += restores
+        if not view.draining:
+            return candidates
+
+        suitable = [candidate for candidate in candidates if candidate.suits_draining_worker(self.match.request)]
+        self._pruned["draining"] += len(candidates) - len(suitable)
+        return suitable
 
     def with_restore_chain(self, candidate: Candidate) -> RankedCandidate:
         """Add what an offer needs to one of this scorer's candidates: the chunks to restore, and `shared_tokens`."""

@@ -105,6 +105,11 @@ def _run_pipeline(
 
     # Filter and score.
     scored = _filter_and_score(allowed, contexts, fleet, now_ms, avoid, pruned)
+    if not scored.candidates and draining_holders:
+        # A soft filter may have rejected the staying workers in favor of a draining one that has no candidate.
+        pruned.clear()
+        contexts = [replace(context, draining_holders=()) for context in contexts]
+        scored = _filter_and_score(allowed, contexts, fleet, now_ms, avoid, pruned)
     if not scored.candidates:
         demands = (estimate_demand(match, fleet, best=None) for match in matches)
         demand = next((demand for demand in demands if demand is not None), None)

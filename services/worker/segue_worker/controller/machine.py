@@ -103,7 +103,6 @@ from typing import NamedTuple
 from segue.protocol.errors import ControllerBugError
 from segue.protocol.fences import Fence
 from segue.protocol.messages import (
-    LONG_CONVERSATION_TOKENS,
     AssignmentId,
     DeclineReason,
     Delta,
@@ -544,7 +543,7 @@ class WorkerMachine:
         if attempt <= last_seen or offer.assignment in self._assignments:
             return _Refusal(DeclineReason.DUPLICATE, f"attempt {max(last_seen, attempt)} was already seen")
 
-        if self.draining and (self._drain_expired or not _is_accepted_while_draining(offer)):
+        if self.draining and (self._drain_expired or not offer.candidate.suits_draining_worker(offer.request)):
             return _Refusal(DeclineReason.DRAINING, "the worker is draining")
         return None
 
@@ -1002,15 +1001,6 @@ class WorkerMachine:
         self._shares.forget_suspect(state)
         if has_pages:
             self._effects.append(Release(state.offer.assignment))
-
-
-def _is_accepted_while_draining(offer: Offer) -> bool:
-    """Return whether an offer resumes an interrupted stream, or continues a long conversation that is cached here."""
-    request = offer.request
-    if request.prefetch:
-        return False
-    is_cached_here = offer.candidate.tier < Tier.PEER and offer.candidate.cached_tokens >= LONG_CONVERSATION_TOKENS
-    return is_cached_here or (request.resumed and request.interrupted)
 
 
 def _is_full_prefetch(offer: Offer) -> bool:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from segue.protocol.messages import LONG_CONVERSATION_TOKENS, Load, Pages, Tier, TierCost
+from segue.protocol.messages import LONG_CONVERSATION_TOKENS, Heartbeat, Load, Pages, Tier, TierCost
 from segue_router.routing.plan import ObstacleKind
+from segue_router.routing.planner import plan_request
 from tests.services.router.routing.support import (
     best_of,
     cached_chunks,
@@ -14,6 +15,7 @@ from tests.services.router.routing.support import (
     heartbeat,
     make_request,
     plan_for,
+    stored_prompt,
 )
 
 HISTORY_TOKENS = 2 * LONG_CONVERSATION_TOKENS
@@ -26,6 +28,22 @@ def test_a_draining_worker_serves_a_conversation_until_another_worker_has_most_o
     prefetched = heartbeat("new", resident=device_pages(NEXT_TURN, HISTORY_TOKENS - 1_024))
     plan = plan_for(fleet_of(HOLDER, prefetched), NEXT_TURN)
     assert {option.candidate.worker for option in plan.ranked} == {"new"}
+
+
+def test_a_draining_worker_gets_no_offer_that_it_would_decline() -> None:
+    def tiers_on(holder: Heartbeat) -> list[Tier]:
+        plan = plan_request(NEXT_TURN, [stored_prompt(NEXT_TURN)], fleet_of(holder, heartbeat("new")), now_ms=0)
+        return [option.candidate.tier for option in plan.ranked if option.candidate.worker == "old"]
+
+    assert tiers_on(replace(HOLDER, draining=False)) == [Tier.OBJECT, Tier.GPU, Tier.NONE]
+    assert tiers_on(HOLDER) == [Tier.GPU]
+
+
+def test_a_draining_worker_without_a_candidate_does_not_displace_the_only_other_worker() -> None:
+    lacks_first_chunk = heartbeat("old", draining=True, resident=cached_chunks(NEXT_TURN, Tier.RAM)[1:])
+    fleet = fleet_of(lacks_first_chunk, heartbeat("new"))
+    fleet.set_unresponsive({"new"})
+    assert best_of(plan_request(NEXT_TURN, [stored_prompt(NEXT_TURN)], fleet, now_ms=0)).worker == "new"
 
 
 def test_a_draining_worker_begins_no_turn_while_the_staying_workers_are_full() -> None:
