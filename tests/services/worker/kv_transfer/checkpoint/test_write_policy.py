@@ -4,6 +4,7 @@ import math
 import threading
 import time
 from dataclasses import replace
+from functools import partial
 from unittest.mock import Mock, patch
 
 import pytest
@@ -14,7 +15,9 @@ from segue.service import machine
 from segue_worker.kv_transfer.checkpoint.pacer import UploadPacer
 from segue_worker.kv_transfer.checkpoint.queue import Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings, storage_settings
+from segue_worker.kv_transfer.tiers import tier_set
 from segue_worker.settings import WorkerSettings
+from tests.services.worker.kv_transfer.support import harness
 from tests.services.worker.kv_transfer.support.fake_engine import (
     LAYOUT,
     OBJECTS_PER_CHUNK,
@@ -27,7 +30,7 @@ from tests.services.worker.kv_transfer.support.fake_engine import (
     random_tokens,
 )
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled
-from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S, expire_all, failing_uploads
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, expire_all, failing_uploads
 from tests.support.polling import until
 
 ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, capture_threads=1)
@@ -50,16 +53,24 @@ def constant_kv(engine, chunk_hash, group_name, tokens) -> bytes:
         pytest.param(80, {}, 4, id="70B defaults", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.timeout(600)
 async def test_one_chain_is_uploaded_and_fetched_concurrently(start_worker, monkeypatch, layers, options, concurrency):
     monkeypatch.setattr(FakeEngine, "kv", constant_kv)
     model = Model(llama_layout(layers))
     tokens = random_tokens(concurrency * 256)
     monkeypatch.setattr(machine, "usable_cores", lambda: 2)
     settings = storage_settings(WorkerSettings(**options), model.layout)
-    restore = replace(settings.restore, read_timeout_s=RESTORE.read_timeout_s)
-    worker = await start_worker("origin", model=model, ssd_bytes=0, checkpoint=settings.checkpoint, restore=restore)
+
+    # Up to 320 MiB pass through the disk, whose speed must not decide the test.
+    timeout_s = 280.0
+    monkeypatch.setattr(harness, "TIMEOUT_S", timeout_s)
+    monkeypatch.setattr(tier_set, "ObjectStoreTier", partial(tier_set.ObjectStoreTier, stall_timeout_s=timeout_s))
+    checkpoint = replace(settings.checkpoint, timeout_s=timeout_s, put_timeout_s=timeout_s)
+    restore = replace(settings.restore, read_timeout_s=timeout_s)
+
+    worker = await start_worker("origin", model=model, ssd_bytes=0, checkpoint=checkpoint, restore=restore)
     await worker.register()
-    all_running = threading.Barrier(concurrency, timeout=TIMEOUT_S)
+    all_running = threading.Barrier(concurrency, timeout=timeout_s)
     with sampled(worker.store, "put", all_running.wait):
         entries = await worker.save(tokens)
     assert worker.store.counts.transferred_bytes["write"] >> 20 == layers * concurrency

@@ -34,7 +34,7 @@ from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, FakeEn
 from tests.support.files import files_under
 from tests.support.polling import until
 
-TIMEOUT_S = 30.0
+TIMEOUT_S = 60.0
 RAM_BYTES = 64 << 20
 RESTORE = RestoreSettings(read_timeout_s=2 * TIMEOUT_S, min_hedge_delay_ms=1e6, cooldown_s=3_600)
 """Settings under which no read times out or is hedged before the test's own deadline."""
@@ -111,7 +111,8 @@ class StorageWorker:
     async def save(self, tokens: Sequence[int] = PROMPT) -> list[ChunkEntry]:
         """Compute a prompt, check that all of it becomes durable, and return its catalog entries."""
         ranges = self.prefill(tokens)
-        assert await self.drain() == 0
+        unsaved = await self.drain()
+        assert not unsaved, f"{unsaved} chunks are not durable: {self.counts.checkpoint}"
         assert all(self.engine.outcomes(ranges))
         entries = await self.lookup(tokens)
         assert [entry.chunk.hash for entry in entries] == [token_range.hash for token_range in ranges]
