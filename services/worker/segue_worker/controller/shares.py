@@ -100,6 +100,7 @@ class _QueueOrder(NamedTuple):
     is_uninterrupted: bool  # An interrupted stream goes first, because its client is in the middle of an answer.
     is_prefetch: bool
     priority: int
+    waiting_since_ms: float
     arrival: int
 
 
@@ -124,11 +125,14 @@ class _WaitOrder(NamedTuple):
 
 def _queue_order(state: AssignmentState) -> _QueueOrder:
     request = state.offer.request
+    # A request without output has waited since the ingress received it, even if it was preempted meanwhile.
+    waiting_since_ms = state.accepted_at_ms if request.resumed else state.received_at_ms
     return _QueueOrder(
         is_background=request.is_background,
         is_uninterrupted=not request.interrupted,
         is_prefetch=request.prefetch,
         priority=request.priority,
+        waiting_since_ms=waiting_since_ms or 0.0,
         arrival=state.arrival,
     )
 

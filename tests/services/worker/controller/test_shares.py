@@ -57,6 +57,27 @@ def test_priority_orders_and_protects_only_within_a_tenant() -> None:
     assert device.started[3:] == [stream, urgent, later]
 
 
+def test_a_request_preempted_before_its_first_token_keeps_its_place_in_the_queue() -> None:
+    device = Device(lanes=2)
+    first = device.offer("a", age_ms=300)
+    preempted = device.offer("a", age_ms=200)
+    younger = device.offer("a", age_ms=100)
+    device.offer("b")
+    assert device.preempted == [preempted]
+
+    offered_again = device.offer("a", age_ms=200)
+    device.finish(first)
+    assert offered_again in device.running() and younger not in device.running()
+
+
+def test_the_next_slice_of_an_old_answer_overtakes_no_waiting_request() -> None:
+    device = Device(lanes=1)
+    running, waiting = device.fill("a", 2)
+    device.offer("a", prompt=100, output_start=50, age_ms=60_000)
+    device.finish(running)
+    assert device.running() == [waiting]
+
+
 def test_background_work_gives_its_lanes_to_its_own_tenant_only() -> None:
     device = Device(lanes=4)
     other = device.offer("b", priority=1)
