@@ -21,7 +21,8 @@ noise, and a factor that is above 1 if a prefill would slow other requests.
 
    The last term is capped in proportion to the bytes that have arrived, so a trickle cannot keep a restore alive.
 
-The wait in the queue includes the time in which bytes arrived only for other restores of that queue.
+The wait in the queue includes the time in which bytes arrived only for other restores of that queue, and the time
+without bytes before a hedged read is due.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ class QueuedRestore:
         max_remaining_ms: The restore gives up if it would need longer than this, including its wait in the queue.
             The restorer keeps this up to date.
         is_waiting: Whether it is waiting to become the first in the queue.
-        waited_s: The total time for which it has waited to become the first, or behind the reads of other restores.
+        waited_s: The total time for which it has waited to become the first, behind other reads, or for a hedge.
         waited_until_s: The time up to which `waited_s` has been counted. Between waits, that is the end of the latest
             wait, or minus infinity if there has been none.
     """
@@ -95,20 +95,12 @@ class QueuedRestore:
             self.waited_s += now_s - self.waited_until_s
             self.waited_until_s = now_s
 
-    def count_wait_behind_reads(self, own_bytes_at: float, any_bytes_at: float) -> None:
-        """Count as waiting the time in which bytes arrived only for other restores.
-
-        Even the first restore waits for the memory, threads and hedge slots that earlier fetches hold. That takes
-        longer than predicted if S3 or a peer has failed, and does not mean that the remaining source has stalled.
-
-        Args:
-            own_bytes_at: When bytes last arrived for this restore.
-            any_bytes_at: When bytes last arrived for any restore of its queue.
-        """
-        uncounted_since = max(self._started_s, self.waited_until_s, own_bytes_at)
-        if not self.is_waiting and any_bytes_at > uncounted_since:
-            self.waited_s += any_bytes_at - uncounted_since
-            self.waited_until_s = any_bytes_at
+    def count_past_wait(self, last_bytes_s: float, until_s: float) -> None:
+        """Count the time from this restore's latest bytes to `until_s` as waiting, unless it is counted already."""
+        uncounted_since = max(self._started_s, self.waited_until_s, last_bytes_s)
+        if not self.is_waiting and until_s > uncounted_since:
+            self.waited_s += until_s - uncounted_since
+            self.waited_until_s = until_s
 
 
 class RestoreQueue:

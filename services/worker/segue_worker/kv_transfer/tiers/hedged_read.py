@@ -80,9 +80,14 @@ class HedgedRead:
         shared_reads: The worker's read threads, cooldowns and hedge slots.
         request: The object.
         candidates: The sources that should have it, best first, each with the copy to ask it for.
+
+    Attributes:
+        hedge_due_at: When the latest hedge was or will be due, in seconds on the monotonic clock. It is 0 if the object
+            has only one source, and after the read has ended.
     """
 
     def __init__(self, shared_reads: SharedReads, request: ObjectRequest, candidates: Iterable[ReadCandidate]) -> None:
+        self.hedge_due_at = 0.0
         self._shared_reads = shared_reads
         self._counts = shared_reads.counts
         self._request = request
@@ -121,6 +126,7 @@ class HedgedRead:
             for future in list(self._reads):
                 self._abandon(future)
             self._set_hedge_slots(0)
+            self.hedge_due_at = 0.0
 
     def _start_next(self) -> bool:
         """Start reading from the next source that is not skipped, and return whether there was one."""
@@ -150,7 +156,8 @@ class HedgedRead:
         if self._untried:
             newest = next(reversed(self._reads.values()))
             delay_ms = self._shared_reads.hedge_delays[newest.source.kind].delay_ms(newest.predicted_ms)
-            until_hedge_s = newest.waiting_since + delay_ms / 1e3 - now
+            self.hedge_due_at = newest.waiting_since + delay_ms / 1e3
+            until_hedge_s = self.hedge_due_at - now
             if until_hedge_s <= 0 and self._shared_reads.can_hedge():
                 self._start_next()
                 return None

@@ -1,6 +1,7 @@
 """A worker finds its peers through the catalog, restores from them, and falls back to S3 when they fail."""
 
 import asyncio
+import time
 from dataclasses import replace
 from unittest.mock import Mock, patch
 
@@ -12,10 +13,12 @@ from segue.protocol.catalog_facts import Replica
 from segue.protocol.messages import Tier
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
+from segue_worker.kv_transfer.base import RestoreEnd
+from segue_worker.kv_transfer.restore import deadline, read_ahead
 from segue_worker.kv_transfer.tiers.peer.client import Peer, PeerClient
 from segue_worker.kv_transfer.tiers.peer.directory import PeerDirectory
 from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
-from tests.services.worker.kv_transfer.support.fake_engine import RESTORED_OBJECTS, random_tokens
+from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS, random_tokens
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S
 from tests.services.worker.kv_transfer.tiers.support.peers import FetchOnly
@@ -165,6 +168,32 @@ async def test_a_stalled_peer_loses_to_s3_and_is_then_skipped(origin, link, star
     with patch.object(Peer, "read_into", side_effect=AssertionError("read during the cooldown")):
         assert set(await worker.restore(entries)) == {Tier.OBJECT}
     assert counts.hedged == hedged
+
+
+@pytest.mark.parametrize(
+    ("prefill_s", "expected"),
+    [
+        pytest.param(5_000, (RestoreEnd.DONE, len(PROMPT)), id="slow prefill"),
+        pytest.param(100, (RestoreEnd.UNAVAILABLE, 0), id="fast prefill"),
+    ],
+)
+async def test_a_restore_from_a_silent_peer_waits_for_its_hedge_unless_prefill_is_faster(
+    start_reader, entries, monkeypatch, prefill_s, expected
+):
+    settings = replace(RESTORE, slack_ms=600e3, min_hedge_delay_ms=2_000e3, read_timeout_s=10_000)
+    worker = await start_reader(ssd_bytes=0, restore=settings, prefill_ms_per_token=prefill_s * 1e3 / len(PROMPT))
+    skipped_s = 0
+    clock = Mock(monotonic=lambda: time.monotonic() + skipped_s)
+    for module in (deadline, read_ahead):
+        monkeypatch.setattr(module, "time", clock)
+
+    with stalled(Peer, "read_into") as reading:
+        restore = asyncio.create_task(worker.try_restore(entries))
+        await until(reading.is_set)
+        skipped_s = 1_000  # The slack has passed, and the hedge is not due yet.
+        with sampled(deadline.RestoreDeadline, "update", lambda: None) as checks:
+            await until(lambda: len(checks) >= 2 or restore.done())
+    assert await restore == expected
 
 
 async def test_a_restore_from_a_peer_does_not_wait_for_one_that_is_stuck_on_s3(origin, start_reader, entries):
