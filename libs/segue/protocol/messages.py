@@ -188,8 +188,8 @@ class GenerationRequest:
         interrupted: The stream was preempted, or lost its worker or router. It goes before its tenant's other requests.
         tokenizer: The digest of the tokenizer that made `tokens`. Empty allows any.
         non_preemptible: The request uses a `SamplingFeature` that its engine resumes imperfectly.
-        age_ms: Time since the ingress received the request, when this message was sent. A worker can thus tell that the
-            request is from before a purge.
+        age_ms: Time since the ingress received the request, when this message was sent. A worker orders its queue by
+            it, and can tell that the request is from before a purge.
         prefetch: The request only brings a stream's KV cache onto the worker that will take the stream over.
         weights_hash: In a resubmitted stream, the weights hash of the variant that generated its tokens.
         refused_by: The workers that have refused to continue this stream. Only routers set this.

@@ -126,6 +126,7 @@ class _WaitOrder(NamedTuple):
 def _queue_order(state: AssignmentState) -> _QueueOrder:
     request = state.offer.request
     # A request without output has waited since the ingress received it, even if it was preempted meanwhile.
+    # A resumed one has spent part of its age generating, so its age would let it overtake every new request.
     waiting_since_ms = state.accepted_at_ms if request.resumed else state.received_at_ms
     return _QueueOrder(
         is_background=request.is_background,

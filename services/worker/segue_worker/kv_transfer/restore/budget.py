@@ -13,7 +13,7 @@ The factor is above 1 if a prefill would slow other requests. The prediction fol
 source that is slower than assumed is given up within about two seconds.
 
 **2. Has the source stalled?** (`limit_ms`.) A stalled read yields no measurement, so the first limit would miss it.
-The restore's time so far, without its wait for other restores, may be the slack plus the largest of these:
+The restore's time so far, without its wait for other restores or a hedge, may be the slack plus the largest of these:
 
 - Its predicted duration. A source that has never been measured is predicted to take no time.
 - The prefill time that it has saved: that of the loaded chunks, up to the last one after which prefill could resume.
@@ -24,7 +24,7 @@ The third term protects a healthy restore whose prediction is too low, as on a f
 not, because it can stay at 0 for long: chunks are fetched concurrently and so complete together, and a model with
 sliding windows can resume only near the end.
 
-For example, a restore is predicted to take 100 ms, prefill would take 2,048 ms, and the factor is 1:
+For example, a restore from one source is predicted to take 100 ms, prefill would take 2,048 ms, and the factor is 1:
 
     progress                                    abandoned after
     none                                        300 + 100 ms
@@ -144,7 +144,7 @@ class RestoreBudget:
         return elapsed_ms - self._late_since_ms >= self._slack_ms
 
     def limit_ms(self, position: int, arrived_fraction: float = 0.0, arrived_ms: float = 0.0) -> float:
-        """Return the total time after which the restore counts as stalled. Its wait for other restores is extra.
+        """Return the total time after which the restore counts as stalled. Its waits are extra.
 
         Args:
             position: The last loaded position from which prefill could resume.

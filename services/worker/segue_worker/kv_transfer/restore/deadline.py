@@ -105,7 +105,7 @@ class RestoreDeadline:
         10 - 1 + 3 = 12 s.
         """
         clock_start = self._started - self._spent_s + self._queued.waited_s
-        # The end of the latest wait in the queue counts as progress, since the plan could start no fetch during it.
+        # The end of the latest wait in the queue counts as progress, since no bytes were to be expected during it.
         wait_ended_at = self._queued.waited_until_s  # A time on the clock, whereas `waited_s` is a duration.
         last_progress_at = max(arrived.at, wait_ended_at)
         limit_ms = self._budget.limit_ms(

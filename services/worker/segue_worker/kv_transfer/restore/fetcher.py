@@ -99,11 +99,15 @@ class ObjectFetcher:
         """Return the size of the fetches that count against one kind's limit. Most of them are still being read."""
         return self._gates[farthest].used
 
-    def last_bytes_at(self, farthest: TierKind) -> float:
-        """Return the monotonic time at which bytes last arrived for any fetch that counts against one kind's limit."""
+    def responsive_until(self, farthest: TierKind) -> float:
+        """Return the monotonic time up to which the fetches that count against one kind's limit have not stalled.
+
+        That is when bytes last arrived for any of them, or when their last hedge is due, which may be in the future.
+        The fetches of all restores count, because a restore waits for the memory, threads and hedge slots of others.
+        """
         gate = self._gates[farthest]
-        running = [fetch.read.progress.at for fetch in self._running if fetch.read and fetch.gate is gate]
-        return max([self._last_success_at[gate], *running])
+        reads = [fetch.read for fetch in self._running if fetch.read and fetch.gate is gate]
+        return max([self._last_success_at[gate], *(max(read.progress.at, read.hedge_due_at) for read in reads)])
 
     async def acquire(
         self, requests: Sequence[ObjectRequest], farthest: TierKind, queued: QueuedRestore

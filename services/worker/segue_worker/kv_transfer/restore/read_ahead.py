@@ -98,8 +98,9 @@ class ReadAhead:
                 done, _ = await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     break
+                responsive_until = min(self._fetcher.responsive_until(self._farthest), time.monotonic())
                 progress = self._progress()
-                self._queued.count_past_wait(progress.at, until_s=self._waited_until())
+                self._queued.count_past_wait(progress.at, until_s=responsive_until)
                 left_s = deadline.update(progress)
                 if left_s <= 0:
                     break
@@ -130,19 +131,6 @@ class ReadAhead:
                 else:
                     parts.append(fetch.read.progress)
         return Arrived(size=sum(part.size for part in parts), at=max(part.at for part in parts))
-
-    def _waited_until(self) -> float:
-        """Return the monotonic time up to which a lack of bytes counts as waiting, and not as a stall.
-
-        That is the later of two times:
-
-        - When bytes last arrived for any restore of the queue. Even the first restore waits for the memory, threads and
-          hedge slots that earlier fetches hold, which takes longer than predicted if S3 or a peer has failed.
-        - When the current chunk's hedges are due. Before that, its other sources have not been asked.
-        """
-        current_chunk = self._untaken[0] if self._untaken else ()
-        hedge_due_at = max((fetch.read.hedge_due_at for _, fetch in current_chunk if fetch.read), default=0.0)
-        return max(self._fetcher.last_bytes_at(self._farthest), min(hedge_due_at, time.monotonic()))
 
     def _release(self, chunk: Sequence[_Acquired]) -> None:
         for _, fetch in chunk:

@@ -82,8 +82,8 @@ class HedgedRead:
         candidates: The sources that should have it, best first, each with the copy to ask it for.
 
     Attributes:
-        hedge_due_at: When the latest hedge was or will be due, in seconds on the monotonic clock. It is 0 if the object
-            has only one source, and after the read has ended.
+        hedge_due_at: When the next source is due to be asked, in seconds on the monotonic clock. If none is left, it is
+            when the last one was asked, or 0 if that was also the first.
     """
 
     def __init__(self, shared_reads: SharedReads, request: ObjectRequest, candidates: Iterable[ReadCandidate]) -> None:
@@ -126,7 +126,6 @@ class HedgedRead:
             for future in list(self._reads):
                 self._abandon(future)
             self._set_hedge_slots(0)
-            self.hedge_due_at = 0.0
 
     def _start_next(self) -> bool:
         """Start reading from the next source that is not skipped, and return whether there was one."""
@@ -138,6 +137,8 @@ class HedgedRead:
             is_hedge = bool(self._reads)
             future, read = self._shared_reads.submit(candidate, self._request.size, is_hedge=is_hedge)
             self._reads[future] = read
+            if self._transfers:
+                self.hedge_due_at = read.queued_at
             self._transfers.append(read.transfer)
             if is_hedge:
                 self._counts.hedged += 1

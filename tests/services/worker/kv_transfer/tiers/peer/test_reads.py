@@ -171,29 +171,31 @@ async def test_a_stalled_peer_loses_to_s3_and_is_then_skipped(origin, link, star
 
 
 @pytest.mark.parametrize(
-    ("prefill_s", "expected"),
+    ("prefill_s", "hedge_delay_s", "expected"),
     [
-        pytest.param(5_000, (RestoreEnd.DONE, len(PROMPT)), id="slow prefill"),
-        pytest.param(100, (RestoreEnd.UNAVAILABLE, 0), id="fast prefill"),
+        pytest.param(5_000, 2_000, RestoreEnd.DONE, id="before the hedge"),
+        pytest.param(5_000, 900, RestoreEnd.DONE, id="within the slack after the hedge"),
+        pytest.param(5_000, 200, RestoreEnd.UNAVAILABLE, id="beyond the slack after the hedge"),
+        pytest.param(100, 2_000, RestoreEnd.UNAVAILABLE, id="prefill is faster"),
     ],
 )
-async def test_a_restore_from_a_silent_peer_waits_for_its_hedge_unless_prefill_is_faster(
-    start_reader, entries, monkeypatch, prefill_s, expected
+async def test_the_slack_of_a_restore_from_a_silent_peer_counts_from_when_its_hedge_is_due(
+    start_reader, entries, monkeypatch, prefill_s, hedge_delay_s, expected
 ):
-    settings = replace(RESTORE, slack_ms=600e3, min_hedge_delay_ms=2_000e3, read_timeout_s=10_000)
+    """The restore's clock skips 1,000 s, of which the slack covers 600 s. Then the peer answers."""
+    settings = replace(RESTORE, slack_ms=600e3, min_hedge_delay_ms=hedge_delay_s * 1e3)
     worker = await start_reader(ssd_bytes=0, restore=settings, prefill_ms_per_token=prefill_s * 1e3 / len(PROMPT))
-    skipped_s = 0
-    clock = Mock(monotonic=lambda: time.monotonic() + skipped_s)
-    for module in (deadline, read_ahead):
-        monkeypatch.setattr(module, "time", clock)
+    later = Mock(monotonic=lambda: time.monotonic() + 1_000)
 
     with stalled(Peer, "read_into") as reading:
         restore = asyncio.create_task(worker.try_restore(entries))
         await until(reading.is_set)
-        skipped_s = 1_000  # The slack has passed, and the hedge is not due yet.
+        for module in (deadline, read_ahead):
+            monkeypatch.setattr(module, "time", later)
         with sampled(deadline.RestoreDeadline, "update", lambda: None) as checks:
             await until(lambda: len(checks) >= 2 or restore.done())
-    assert await restore == expected
+    end, _ = await restore
+    assert end is expected
 
 
 async def test_a_restore_from_a_peer_does_not_wait_for_one_that_is_stuck_on_s3(origin, start_reader, entries):
