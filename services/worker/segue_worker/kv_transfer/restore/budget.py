@@ -144,7 +144,7 @@ class RestoreBudget:
         return elapsed_ms - self._late_since_ms >= self._slack_ms
 
     def limit_ms(self, position: int, arrived_fraction: float = 0.0, arrived_ms: float = 0.0) -> float:
-        """Return the total time after which the restore counts as stalled. Its waits are extra.
+        """Return the time after which the restore counts as stalled, excluding waits for other restores or a hedge.
 
         Args:
             position: The last loaded position from which prefill could resume.

@@ -100,9 +100,9 @@ class ObjectFetcher:
         return self._gates[farthest].used
 
     def responsive_until(self, farthest: TierKind) -> float:
-        """Return the monotonic time up to which the fetches that count against one kind's limit have not stalled.
+        """Return the monotonic time from which a lack of bytes counts towards a stall, for the restores of one queue.
 
-        That is when bytes last arrived for any of them, or when their last hedge is due, which may be in the future.
+        That is when bytes last arrived for any of their fetches, or when the last hedge is due, if that is later.
         The fetches of all restores count, because a restore waits for the memory, threads and hedge slots of others.
         """
         gate = self._gates[farthest]
