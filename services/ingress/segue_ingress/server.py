@@ -134,8 +134,6 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
         tenants=tenants,
     )
     directory.on_models = api.metrics.set_models
-    server = HttpServer(build_app(api), settings.listen, settings.max_requests, settings.idle_connection_timeout_s)
-    ingress = Ingress(api, tunnels, tokenizers, registry, server)
 
     service.metrics.export("", api.metrics.counters)
     service.metrics.export("router_tunnels", tunnels.counters)
@@ -150,6 +148,16 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
     service.spawn(tenants.run(), "keys file reload")
     service.spawn(tunnels.run(), "router tunnels")
     await api.directory.load(settings.startup_wait_s, settings.catalog)
+
+    # On a shared port, an ingress that listened while it waits for the catalog would take connections from ready ones.
+    server = HttpServer(
+        build_app(api),
+        settings.listen,
+        settings.max_requests,
+        settings.idle_connection_timeout_s,
+        reuse_port=settings.reuse_port,
+    )
+    ingress = Ingress(api, tunnels, tokenizers, registry, server)
     service.spawn(api.directory.run(), "model refresh")
     service.on_close("background lease", api.holder.release)
     service.spawn(api.holder.keep_lease(), "background lease")

@@ -32,6 +32,9 @@ class IngressSettings(ServiceSettings):
     logs_in_background: ClassVar[bool] = True
 
     listen: Address = Field("127.0.0.1:8000", description="Address of the HTTP API; port 0 picks a free port")
+    reuse_port: bool = Field(
+        False, description="Share the port with this user's other ingresses on the machine, through SO_REUSEPORT"
+    )
     routers: tuple[Address, ...] = Field(
         min_length=1, description="Routers as HOST:PORT; the ingress connects to every address of each host"
     )

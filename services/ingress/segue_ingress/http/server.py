@@ -19,7 +19,6 @@ from segue_ingress.http.connection import BoundedProtocol, ConnectionTable
 
 _BACKLOG = 2_048
 _SEND_BUFFER_BYTES = 256 << 10
-_RECEIVE_BUFFER_BYTES = 64 << 10
 _UNSENT_BYTES = 32 << 10
 _SPARE_CONNECTIONS = 2_048  # Allowed on top of max_requests, for uploads, keep-alive connections and probes.
 _START_TIMEOUT_S = 10.0
@@ -53,7 +52,9 @@ class _Server(uvicorn.Server):
 class HttpServer:
     """Serve an ASGI application on one listening socket."""
 
-    def __init__(self, app: ASGIApp, listen: str, max_requests: int, idle_timeout_s: int) -> None:
+    def __init__(
+        self, app: ASGIApp, listen: str, max_requests: int, idle_timeout_s: int, *, reuse_port: bool = False
+    ) -> None:
         """Bind to `listen` (HOST:PORT) now, so that a port conflict fails the start.
 
         Raises:
@@ -61,9 +62,10 @@ class HttpServer:
         """
         host, _, port = listen.rpartition(":")
         host = host.strip("[]")
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:
             self._socket = socket.create_server(
-                (host, int(port)), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=_BACKLOG
+                (host, int(port)), family=family, backlog=_BACKLOG, reuse_port=reuse_port
             )
         except OSError as error:
             raise StartError(
@@ -75,8 +77,6 @@ class HttpServer:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         # The rest of the send buffer is for bytes on their way, which a client that does not read cannot fill.
         portability.limit_unsent_bytes(self._socket, _UNSENT_BYTES)
-        # This bounds the bytes read per connection and loop iteration, before any handler can reject them.
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
 
         self.port = int(self._socket.getsockname()[1])
         self.target = f"{listen.rpartition(':')[0]}:{self.port}"
