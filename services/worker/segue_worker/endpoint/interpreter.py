@@ -22,7 +22,7 @@ A typical request takes these steps:
     Quiesced            Release
 
 Most tokens after the first need no decision. They bypass the inbox: the machine only counts them, and they go straight
-to the sink.
+to the `TokenBatcher`, through which all tokens reach their sinks.
 
 Memory safety rests on one rule. The machine releases a reservation only after `Quiesced`, which says that nothing uses
 its pages any more. That event is sent exactly once for each job that the engine got, and for each stopped restore.
@@ -93,6 +93,7 @@ from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
 from segue_worker.endpoint.heartbeats import HeartbeatSender
 from segue_worker.endpoint.sinks import ResponseSink
+from segue_worker.endpoint.token_batcher import TokenBatcher
 from segue_worker.endpoint.tracing import AssignmentTrace
 from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import (
@@ -168,6 +169,7 @@ class Interpreter:
         self._watchdog = watchdog
         watchdog.on_stall = self._fail_stalled
         self._inbox = Inbox(self._handle)
+        self._batcher = TokenBatcher()
 
         self._admitted: dict[AssignmentId, _Admitted] = {}
         self._sinks: dict[AssignmentId, ResponseSink] = {}  # From the offer until its decline or its result.
@@ -220,9 +222,10 @@ class Interpreter:
                 if not was_restoring:
                     self._engine.cancel(effect.assignment)
             case EmitDelta():
-                self._sinks[effect.delta.assignment].send(effect.delta)
+                request = self._admitted[effect.delta.assignment].offer.request
+                self._batcher.start_stream(self._sinks[effect.delta.assignment], request, effect.delta)
             case EmitRun():
-                self._sinks[effect.assignment].send(effect.run)
+                self._batcher.add(self._sinks[effect.assignment], effect.run)
             case EmitResult():
                 self._send_result(effect.result)
             case Release():
@@ -293,6 +296,7 @@ class Interpreter:
 
     def drain(self) -> None:
         """Stop accepting new work, and tell routers to hand the streams over to other workers."""
+        self._batcher.disable()  # A router may switch a stream at any moment, and would discard its held tokens.
         self._inbox.feed(DrainRequested())
         self._heartbeats.send_now()
 
@@ -330,10 +334,10 @@ class Interpreter:
         """Translate an engine's event about one job into the machine's event. `PrefillProgress` has none."""
         assignment = event.assignment
         if isinstance(event, TokensGenerated):
-            # The hot path. Tokens that need no decision go straight to the caller.
+            # The hot path. Tokens that need no decision bypass the inbox.
             run = self.machine.try_count_tokens(assignment, event.tokens, event.logprobs)
             if run:
-                self._sinks[assignment].send(run)
+                self._batcher.add(self._sinks[assignment], run)
                 return
             if self._step_pages is None:
                 self._step_pages = self._page_counts()
@@ -427,6 +431,7 @@ class Interpreter:
             self._count_result(result)
 
         sink = self._sinks.pop(result.assignment)
+        self._batcher.end_stream(sink)
         if is_prefetch and result.status is ResultStatus.CANCELLED:
             # On this result, the router plans the stream that the prefetch was for. That plan must see the freed pages
             # and the loaded prefix, so the result waits for the release.
@@ -463,7 +468,9 @@ class Interpreter:
         # Any other cancellation sends a result, which removes the sink. So only the lost tunnel's sinks match.
         lost = [key for key in self._sinks if self.machine.phase(key) in (Phase.FENCED, Phase.GONE)]
         for assignment in lost:
-            self._sinks.pop(assignment).close()
+            sink = self._sinks.pop(assignment)
+            self._batcher.end_stream(sink)
+            sink.close()
 
     def _page_counts(self) -> Pages:
         """Return the page counts of the largest layer group, which stands for the whole KV cache."""
