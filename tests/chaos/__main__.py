@@ -87,6 +87,7 @@ async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log
         report = Report(injector.injections, injector.problems, without_storage=not cluster.has_storage)
         await run_under_load(cluster, load, background, injector.run(schedule), report)
         report.handovers = log.handovers
+        report.batched_attempts = log.batched_attempts
         report.problems += await check_idle_cluster(cluster, load, log)
     report.problems += await checks.orphans(state)
     return report

@@ -26,7 +26,7 @@ from segue_cli.embedded.etcd import ETCD
 from segue_cli.embedded.minio import MINIO, MinioServer
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress, service_spec
-from tests.chaos import writer_rotation
+from tests.chaos import batching, writer_rotation
 from tests.chaos.disks import Disk, mounted_disk
 from tests.chaos.schedule import STORES
 from tests.support.busy import with_busy_switch
@@ -259,7 +259,7 @@ class ChaosCluster(Cluster):
 
     def _wrap(self, service: str, spec: ChildSpec) -> ChildSpec:
         if service == "worker":
-            spec = with_hang_switch(spec)
+            spec = with_hang_switch(wrap_spec(spec, batching.__name__))
         if service == "router":
             spec = wrap_spec(spec, writer_rotation.__name__)
         return with_busy_switch(spec)

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import TextIO
 
 from segue_router.controller.effects import Outcome
+from tests.chaos.batching import BATCHED
 
 
 class Log:
@@ -17,6 +18,7 @@ class Log:
     def __init__(self, file: TextIO, seed: int) -> None:
         self.tracebacks = Counter[str]()
         self.handovers = 0  # Counted here, because a router's metrics end with its process.
+        self.batched_attempts = 0
         self._file = file
         self._seed = seed
         self._start = time.monotonic()
@@ -27,6 +29,8 @@ class Log:
             self.tracebacks[process] += 1
         if f":{Outcome.HANDED_OVER.value}" in line:
             self.handovers += 1
+        if BATCHED in line:
+            self.batched_attempts += 1
         for texts, counts in self._watches:
             if all(text in line for text in texts):
                 counts[process] += 1

@@ -48,6 +48,7 @@ class Report:
         checked_tokens: Output tokens that were compared with the reference.
         differing_tokens: Those that the reference would not have chosen, including floating-point ties.
         handovers: Streams that switched to a successor that had their KV cache.
+        batched_attempts: Attempts whose worker sent several tokens in one token run.
         without_storage: The engine stores no KV cache, so nothing is restored and no worker notices a store's outage.
     """
 
@@ -63,6 +64,7 @@ class Report:
     checked_tokens: int = 0
     differing_tokens: int = 0
     handovers: int = 0
+    batched_attempts: int = 0
     without_storage: bool = False
 
     def __add__(self, other: Report) -> Report:
@@ -120,6 +122,8 @@ class Report:
             yield f"only {self.completion:.2%} of the requests completed"
         if not self.restored_tokens and not self.without_storage:
             yield "no KV cache was restored"
+        if not self.batched_attempts:
+            yield "no worker sent a batch of tokens, which needs steps of under 40 ms"
         if not any(item.moved for item in self.injections if item.fault.kind.component == "worker"):
             yield "no stream was resumed on another worker"
         for feature, count in self.features.items():
@@ -170,6 +174,7 @@ class Report:
                 for feature, count in sorted(self.features.items())
             ),
             f"- Streams handed over to a warm successor: {self.handovers}",
+            f"- Attempts that sent tokens in batches: {self.batched_attempts:,}",
             f"- Tokens restored: {restored or 'none'}",
             *(f"- Unserved: {sentence}" for sentence in self.unserved),
             "",

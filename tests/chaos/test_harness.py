@@ -46,7 +46,7 @@ def report_of(
     greedy_streams: Sequence[Stream] = (),
     answers: Sequence[Answer] = (),
 ) -> Report:
-    report = Report(list(injections))
+    report = Report(list(injections), batched_attempts=len(streams))
     for stream in (*streams, *(replace(stream, tenant=GREEDY_TENANT) for stream in greedy_streams)):
         report.add_stream(stream)
     for answer in answers:
@@ -125,6 +125,7 @@ def test_a_gap_counts_from_the_fault_unless_another_fault_froze_the_stream() -> 
         (GOOD + report_of([replace(PLAIN, outcome=Outcome.HUNG)]), "hung"),
         (GOOD + report_of([replace(PLAIN, output=[7])]), "got 1 tokens"),
         (GOOD + Report(problems=["a leak"]), "a leak"),
+        (replace(GOOD, batched_attempts=0), "no worker sent a batch"),
         (
             GOOD + report_of([], [Injection(fault("disk", "full", "disk-0", duration_s=5), started=0, streams=[])] * 5),
             "no visible effect",

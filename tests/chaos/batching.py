@@ -1,0 +1,33 @@
+"""Run a worker that batches tokens from two streams on: `python -m tests.chaos.batching -m segue_worker`.
+
+Only the greedy tenant fills a worker's lanes, so with the real threshold few faults would meet a held token. A client
+cannot tell a batch from tokens that queued on their way, so this worker prints `BATCHED` at each attempt's first batch.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+from weakref import WeakSet
+
+from tests.support.wrapping import log_calls, replace_attribute, run_wrapped_module
+
+BATCHED = "chaos: an attempt has sent its first batch of tokens"
+_BUSY_STREAMS = 2
+
+if __name__ == "__main__":
+    from segue.protocol.messages import TokenRun
+    from segue_worker.endpoint import token_batcher
+    from segue_worker.endpoint.sinks import TunnelSink
+
+    reported = WeakSet[TunnelSink]()
+
+    def is_first_batch(arguments: tuple[Any, ...], _result: None) -> bool:
+        sink, response = arguments
+        if sink in reported or not isinstance(response, TokenRun) or len(response.tokens) == 1:
+            return False
+        reported.add(sink)
+        return True
+
+    replace_attribute(token_batcher, "BUSY_STREAMS", _BUSY_STREAMS)
+    log_calls(TunnelSink, "send", BATCHED, is_first_batch)
+    run_wrapped_module()
