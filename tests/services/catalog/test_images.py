@@ -268,6 +268,13 @@ async def test_a_flood_of_temporary_images_displaces_only_its_own_oldest(scene: 
     assert scene.images() == [0, 37, 38, 39, 40] and scene.images(OTHER_OWNER) == [0]
 
 
+async def test_eviction_does_not_read_the_bucket_while_no_tenant_is_near_its_limit(scene: Scene) -> None:
+    await scene.send(0)
+    with patch.object(MemoryStore, "read") as read:
+        await scene.process().collector.evict_images()
+    read.assert_not_called()
+
+
 async def test_the_limit_holds_while_eviction_fails_and_lifts_afterwards(scene: Scene) -> None:
     for number in range(8):
         scene.now_ms += 1_000

@@ -132,7 +132,7 @@ class Collector:
 
     async def evict_images(self) -> None:
         """Evict the oldest images that no stored response needs, from the tenants that are near their limit."""
-        run = await self._start_run()
+        run = self._new_run(self._ownership)  # Most calls find nothing to evict, and then need not read the bucket.
         await _run_silently(run, evict_images(run))
         run.raise_failure()
 
@@ -314,8 +314,12 @@ class Collector:
 
     async def _start_run(self, *, dry_run: bool = False, needs_ownership: bool = True) -> Run:
         """Create a job's `Run`. With `needs_ownership`, it checks first that etcd describes this bucket."""
-        ownership = self._ownership if needs_ownership else None
-        run = Run(
+        run = self._new_run(self._ownership if needs_ownership else None, dry_run=dry_run)
+        await run.require_ownership()
+        return run
+
+    def _new_run(self, ownership: BucketOwnership | None, *, dry_run: bool = False) -> Run:
+        return Run(
             records=self._records,
             store=self._store,
             metrics=self._metrics,
@@ -325,8 +329,6 @@ class Collector:
             dry_run=dry_run,
             now_ms=self._now_ms(),
         )
-        await run.require_ownership()
-        return run
 
 
 async def _run_silently(run: Run, phase: Phase) -> None:

@@ -80,6 +80,7 @@ async def evict_images(run: Run) -> Phase:
     for owner, count in (await read_counts(run, run.keys.image_byte_counts)).items():
         if count.used < _EVICTION_START * limit:
             continue
+        await run.require_ownership()
 
         # No image is as old as a cutoff of 0, so this first sweep deletes nothing and only measures the images.
         survey = _Sweep(run, owner, cutoff_ms=0)
