@@ -1,4 +1,4 @@
-"""At a GPU's speed, prefill beats a tier whose estimate starts too low. On a CPU, even such a tier would be chosen."""
+"""What is stored and restored at a GPU's speed. On a CPU, nearly every sequence and every tier would be worthwhile."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from benchmarks.support.gpu_speed.cluster import (
 from benchmarks.support.streams import Client, http_client
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.contracts.v1 import common_pb2
-from segue_cli.demo.admin_client import AdminClient, drain
+from segue_cli.demo.admin_client import AdminClient, drain, read_metric
 from segue_cli.embedded.polling import poll
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS
 
@@ -79,3 +79,27 @@ async def test_a_fresh_worker_restores_from_a_peer_and_from_s3(tmp_path: Path) -
         counts = await read_counts(http, [fresh])
         assert counts["prefilled_tokens"] == 2
         assert counts["object"] == counts["peer"]
+
+
+@pytest.mark.slow
+async def test_a_conversation_is_neither_looked_up_nor_stored_until_it_has_grown(tmp_path: Path) -> None:
+    spec = replace(gpu_speed_spec(tmp_path, "8b", "fast"), workers=1, router_settings=RELAXED_ROUTER_SETTINGS)
+    conversation = random.Random(3).choices(TOKEN_IDS, k=8 * CHUNK_TOKENS)
+    async with (
+        run_disposable_cluster(spec) as cluster,
+        aclosing(AdminClient(cluster, MODEL)) as admin,
+        http_client() as http,
+    ):
+        client = Client(http, cluster.base_url, MODEL)
+        (worker,) = cluster.workers.values()
+        (router_url,) = cluster.router_metrics_urls
+        await client.complete(conversation[:600], 1)
+        async for _ in poll("the worker has skipped two chunks and a tail"):
+            if await read_metric(http, worker.metrics_url, "segue_worker_checkpoint_local_only_total") == 3:
+                break
+        assert await read_metric(http, worker.metrics_url, "segue_worker_checkpoint_enqueued_total") == 0
+        assert await read_metric(http, router_url, "segue_router_lookups_total", result="covered") == 1
+
+        await client.complete(conversation, 1)
+        await admin.wait_until_durable(conversation)
+        assert (await read_counts(http, [worker]))["prefilled_tokens"] == len(conversation)

@@ -56,6 +56,7 @@ KILL_AFTER_DELTAS = 12
 
 
 def deploy_vllm(model: str, *, restart: bool = True, **worker_settings: str) -> AbstractAsyncContextManager[Deployment]:
+    worker_settings["min_tail_prefill_ms"] = "0"  # What is stored must not depend on the machine's speed.
     settings = {"worker_settings": worker_settings, "router_settings": RELAXED_ROUTER_SETTINGS}
     return deploy(model, engine="vllm", threads=1, restart=restart, sink=print_log, **settings)
 

@@ -21,8 +21,13 @@ from segue_cli.embedded.remote import find_server
 from tests.support.engines import DEVICE, vllm_settings
 from tests.support.otlp import OtlpReceiver, otlp_receiver
 
-RELAXED_WORKER_SETTINGS = {"kv_cache_bytes": "256MiB", "restore_slack_ms": "60000", "min_hedge_delay_ms": "60000"}
-"""Keep workers from abandoning a restore, or hedging a read, only because the test machine is busy."""
+RELAXED_WORKER_SETTINGS = {
+    "kv_cache_bytes": "256MiB",
+    "restore_slack_ms": "60000",
+    "min_hedge_delay_ms": "60000",
+    "min_tail_prefill_ms": "0",
+}
+"""Keep the test machine's speed from deciding what workers store, and whether they abandon or hedge a restore."""
 RELAXED_ROUTER_SETTINGS = {"lookup_budget_ms": "2000", "offer_timeout_ms": "60000", "heartbeat_expiry_s": "120"}
 """Keep a router's lookups and offers from timing out, and its streams from moving, only because the machine is busy."""
 

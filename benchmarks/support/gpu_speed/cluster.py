@@ -37,16 +37,19 @@ _WORKER_SETTINGS = {
     "page_size": "64",
     "ram_bytes": str(RAM_TIER_BYTES),
     "chunk_dir": "",
-    "min_tail_prefill_ms": "",  # A local cluster would upload every tail.
 }
 
 
 class _Supervisor(Supervisor):
-    """Runs `gpu_speed.worker` in place of each worker that has a shape."""
+    """Runs the module `echo_worker` in place of each worker of the echo model."""
+
+    def __init__(self, sink: Sink | None, echo_worker: str) -> None:
+        super().__init__(sink)
+        self._echo_worker = echo_worker
 
     def spawn(self, spec: ChildSpec) -> Child:
-        if "SEGUE_WORKER_SHAPE" in spec.env:
-            spec = replace(spec, argv=(sys.executable, "-m", "benchmarks.support.gpu_speed.worker"), cwd=REPO_ROOT)
+        if spec.env.get("SEGUE_WORKER_SERVED_MODEL_NAME") == MODEL:
+            spec = replace(spec, argv=(sys.executable, "-m", self._echo_worker), cwd=REPO_ROOT)
         return super().spawn(spec)
 
 
@@ -81,9 +84,11 @@ def gpu_speed_spec(
 
 
 @asynccontextmanager
-async def run_disposable_cluster(spec: ClusterSpec, sink: Sink | None = None) -> AsyncIterator[Cluster]:
+async def run_disposable_cluster(
+    spec: ClusterSpec, sink: Sink | None = None, *, echo_worker: str = "benchmarks.support.gpu_speed.worker"
+) -> AsyncIterator[Cluster]:
     """Yield a ready cluster. Afterwards kill it, because a drain would take time and a stopped worker cannot drain."""
-    async with _Supervisor(sink) as supervisor:
+    async with _Supervisor(sink, echo_worker) as supervisor:
         cluster = Cluster(spec, supervisor, lambda _step, _fraction: None)
         try:
             await supervisor.run_first_start(cluster.start())

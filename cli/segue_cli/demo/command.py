@@ -124,6 +124,7 @@ def demo_spec(spec: ClusterSpec) -> ClusterSpec:
     given = spec.worker_settings
     # Tokens are compared with those of transformers in float32, so a GPU must not use its 16-bit default.
     settings = {"dtype": "float32", **_LONG_WORKER_TIMEOUTS, **given}
+    settings["min_tail_prefill_ms"] = "0"  # The checks expect every turn in the bucket, however fast the device is.
     if spec.gpus:
         settings |= {"lanes": "1", "max_num_batched_tokens": str(_GPU_STEP_TOKENS)}
     if spec.engine == "vllm":

@@ -664,6 +664,7 @@ class Heartbeat:
         engine_timeout_ms: The time after which the worker fails a stalled attempt, or 0 if it is not reported.
         engine_silence_ms: How long the remote engine's server has failed to respond, or 0.
         ranks: The data-parallel ranks among which its sequences are divided, or 0 if it is not reported.
+        min_stored_tokens: The worker stores no sequence that is shorter than this.
     """
 
     worker: str
@@ -691,6 +692,7 @@ class Heartbeat:
     engine_timeout_ms: int = 0
     engine_silence_ms: int = 0
     ranks: int = 0
+    min_stored_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,7 +58,7 @@ class RouterMetrics:
         self._lookups = counter(
             "lookups",
             "Chunk lookups at the catalog: in_time, late, failed, skipped (the catalog hangs, or too many are in "
-            "flight), shared (joined another request's lookup) or covered (an idle worker has the prefix)",
+            "flight), shared (joined another request's lookup) or covered (the prompt is short or on a device)",
             "result",
         )
         self._ttft = histogram("ttft_seconds", "Time from an offer to its first token", _TTFT_BUCKETS, "tier")

@@ -246,7 +246,7 @@ class Planner:
             suspect=effect.suspect,
         )
         step = next(steps)
-        if isinstance(step, Plan):  # A worker has the prompt on its device, so the catalog is not needed.
+        if isinstance(step, Plan):  # The prompt is short or on a device, so the catalog is not needed.
             self._metrics.record_lookup("covered")
 
         # Each step before the plan is a question for the catalog. `plan_steps` reads the answer from the step object:

@@ -225,7 +225,10 @@ class WorkerSettings(ServiceSettings):
     # An upload costs as much money as 2.6 ms of an H100, and fewer than one stored tail in twenty is ever read from the
     # bucket. So it pays only for a tail whose prefill takes at least 20 * 2.6 ms, which is about the default.
     min_tail_prefill_ms: Annotated[float, TRANSFER] = Field(
-        50.0, ge=0, description="A tail that is computed faster than this is not uploaded, except during a drain"
+        50.0,
+        ge=0,
+        description="A whole sequence that is computed faster than this is neither stored nor looked up. "
+        "Such a tail of a longer sequence is uploaded only during a drain",
     )
     upload_concurrency: Annotated[int | None, TRANSFER] = Field(
         None,

@@ -25,6 +25,8 @@ class MemoryStore(NullStorage):
         read: The objects that restores have loaded, in order.
     """
 
+    min_stored_tokens = 0
+
     def __init__(self, engine: Engine, memory: memoryview) -> None:
         super().__init__(engine)
         self.checkpointer = self.restorer = self

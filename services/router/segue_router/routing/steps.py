@@ -69,17 +69,20 @@ def plan_steps(
         reserve_if_declined: The request is starved, so one worker should reserve capacity for it if all decline.
         suspect: Set if the prompt may have crashed a worker.
     """
+    is_short = _is_too_short_to_be_stored(request, prompts, fleet)
+
     # A conversation's next turn is usually on a device already, and then needs no lookup.
     needs_full_plan = skip_fast_path or reserve_if_declined or suspect is not None
     if not needs_full_plan:
-        fast_plan = yield from _try_fast_path(request, prompts, fleet, clock, avoid)
+        fast_plan = yield from _try_fast_path(request, prompts, fleet, clock, avoid, is_short=is_short)
         if fast_plan is not None:
             yield fast_plan
             return
 
-    lookup = LookUp(prompts)
-    yield lookup
-    prompts = lookup.prompts
+    if not is_short:
+        lookup = LookUp(prompts)
+        yield lookup
+        prompts = lookup.prompts
 
     only_worker = None
     if suspect is not None:
@@ -95,12 +98,28 @@ def plan_steps(
     yield plan
 
 
+def _is_too_short_to_be_stored(request: GenerationRequest, prompts: Sequence[HashedPrompt], fleet: Fleet) -> bool:
+    """Return whether the model has workers, and none of them would store a sequence of this length."""
+    fingerprints = {prompt.model.fingerprint for prompt in prompts}
+    tokens = len(request.tokens)
+    has_workers = False
+    for view in fleet.views().values():
+        if fingerprints.isdisjoint(view.heartbeat.models):
+            continue
+        if tokens >= view.heartbeat.min_stored_tokens:
+            return False
+        has_workers = True
+    return has_workers
+
+
 def _try_fast_path(
     request: GenerationRequest,
     prompts: Sequence[HashedPrompt],
     fleet: Fleet,
     clock: Callable[[], float],
     avoid: Collection[str],
+    *,
+    is_short: bool,
 ) -> Generator[HasMore, None, Plan | None]:
     """Return a plan for the workers that have most of the prompt on their device, or None if a full plan is needed."""
     device_tokens = [device_prefix(request, prompt, fleet, clock(), avoid) for prompt in prompts]
@@ -109,7 +128,7 @@ def _try_fast_path(
 
     longest = max(device_tokens)
     prompt = prompts[device_tokens.index(longest)]
-    if not rest_is_new(request, prompt, fleet, longest):
+    if not is_short and not rest_is_new(request, prompt, fleet, longest):
         has_more = HasMore(prompt, longest)
         yield has_more
         if has_more.answer:

@@ -151,6 +151,7 @@ class Observer:
             engine_timeout_ms=self._engine_timeout_ms,
             engine_silence_ms=stats.silence_ms,
             ranks=self.info.ranks,
+            min_stored_tokens=self._storage.checkpointer.min_stored_tokens,
         )
         return heartbeat, ResidencyCursor(device.version, tiers.cursor, inflight_hashes)
 

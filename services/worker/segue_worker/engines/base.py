@@ -446,17 +446,17 @@ class KVConnector(Protocol):
         """
         ...
 
-    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
-        """Announce a sequence's chunks again, from its start up to and including `failed`.
+    def backfill(self, last: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
+        """Announce a sequence's chunks again, from its start up to and including `last`.
 
         A chunk can be published only after its parent. The checkpointer calls this when it finds a parent missing.
 
         Args:
-            failed: The range that could not be published.
+            last: The range that lacks its parent. It may have been settled.
             skip: The hashes of chunks to leave out.
 
         Returns:
-            The ranges in order. The caller must settle each. Empty if `failed` has been evicted.
+            The ranges in order. The caller must settle each. Empty if `last` has been evicted.
         """
         ...
 

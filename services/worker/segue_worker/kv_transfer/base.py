@@ -161,6 +161,11 @@ class Outcome(enum.Enum):
 class Checkpointer(Protocol):
     """Saves computed KV cache in the background, without delaying decode."""
 
+    @property
+    def min_stored_tokens(self) -> int:
+        """The length below which `enqueue` and `note_prompt` skip a sequence. It follows the engine's speed."""
+        ...
+
     def enqueue(self, token_range: CheckpointRange) -> None:
         """Queue a chunk that the engine has computed, described by its range of tokens.
 

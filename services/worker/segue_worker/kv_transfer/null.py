@@ -51,6 +51,7 @@ class _NullRestorer:
 
 class _NullCheckpointer:
     pending = 0
+    min_stored_tokens = 0
 
     def __init__(self, engine: KVConnector) -> None:
         self._engine = engine

@@ -389,26 +389,28 @@ class PagePool:
                 self._accounting.trim_idle_sequence(sequence)
             self._accounting.update_index_and_protection(sequence)
 
-    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
-        """Announce a sequence's ranges up to `failed` again, after the checkpointer found a parent of it missing.
+    def backfill(self, last: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
+        """Announce a sequence's ranges up to `last` again, after the checkpointer found a parent of it missing.
 
         Args:
-            failed: The range that could not be stored.
+            last: The range that cannot be stored without its parent.
             skip: The hashes of chunks that need not be stored again. Pending ranges are skipped too.
         """
         with self._lock:
-            sequence = self._accounting.sequences.get(failed.sequence_id)
-            chunk = self.sizes.chunk
-            # A range that is pending at the same position has replaced the failed one.
-            if sequence is None or sequence.purged or failed.start in sequence.pending_checkpoints:
+            sequence = self._accounting.sequences.get(last.sequence_id)
+            if sequence is None or sequence.purged:
+                return []
+            is_replaced = sequence.pending_checkpoints.get(last.start, last) != last
+            if is_replaced:
                 return []
 
             sequence.durable_end = 0  # It is unknown which of the earlier chunks are missing.
-            # For a failed range [512, 560), these are the hashes of [0, 256), [256, 512) and [512, 560).
-            hashes = (*sequence.chunk_hashes[: failed.start // chunk], failed.hash)
+            chunk = self.sizes.chunk
+            # If `last` is [512, 560), these are the hashes of [0, 256), [256, 512) and [512, 560).
+            hashes = (*sequence.chunk_hashes[: last.start // chunk], last.hash)
             return [
-                self._announce(sequence, failed.assignment, start, min(start + chunk, failed.end))
-                for start, range_hash in zip(range(0, failed.end, chunk), hashes, strict=True)
+                self._announce(sequence, last.assignment, start, min(start + chunk, last.end))
+                for start, range_hash in zip(range(0, last.end, chunk), hashes, strict=True)
                 if start not in sequence.pending_checkpoints and range_hash not in skip
             ]
 
@@ -454,6 +456,7 @@ class PagePool:
             end=end,
             tail=is_tail,
             tokens=tokens,
+            sequence_tokens=len(sequence.tokens),
         )
         return sequence.pending_checkpoints[start]
 

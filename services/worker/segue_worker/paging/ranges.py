@@ -23,6 +23,8 @@ class CheckpointRange:
         tail: Whether this is a final, partial chunk.
         tokens: Token ids at positions [start, end).
         with_window: Whether to store the sparse layer groups too: sliding windows or recurrent state.
+        sequence_tokens: The length of the sequence that has computed the range, with its whole prompt and its output so
+            far. It need not be set for a range that is announced again.
     """
 
     sequence_id: int
@@ -36,3 +38,4 @@ class CheckpointRange:
     tail: bool
     tokens: TokenIds = field(repr=False)
     with_window: bool = False
+    sequence_tokens: int = field(default=0, compare=False)

@@ -6,11 +6,12 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, worker_pb2_grpc
 from segue.protocol.catalog_facts import ChunkEntry, Replica
@@ -21,6 +22,7 @@ from segue.protocol.messages import (
     GenerationRequest,
     Offer,
     OfferReply,
+    PrefillCost,
     Result,
     ResultStatus,
     Tier,
@@ -38,6 +40,7 @@ from segue_worker.engines.base import Engine
 from segue_worker.engines.native.engine import NativeEngine
 from segue_worker.engines.native.factory import allocate_kv_cache, build_native_engine
 from segue_worker.engines.native.model.load import load
+from segue_worker.kv_transfer.checkpoint.short_sequences import ShortSequenceFilter
 from segue_worker.kv_transfer.null import NullStorage
 from segue_worker.kv_transfer.settings import storage_settings
 from segue_worker.kv_transfer.storage import Storage, open_storage
@@ -142,6 +145,12 @@ class ModelWorker(Worker):
         """Offer the next turn of a conversation."""
         return self.submit([*turn.tokens, *message], max_new_tokens, tenant_salt=turn.request.tenant_salt, **options)
 
+    def storing_from(self, tokens: int) -> AbstractContextManager[object]:
+        """Store as if the prefill of exactly `tokens` tokens took `min_tail_prefill_ms`."""
+        costs = [PrefillCost(up_to_tokens=tokens, ms_per_token=1.0)]
+        short_sequences = ShortSequenceFilter(self.engine.describe().layout, costs.copy, min_prefill_ms=tokens)
+        return patch.object(self.storage.checkpointer, "_short_sequences", short_sequences)
+
     async def lookup(self, turn: Turn) -> tuple[ChunkEntry, ...]:
         """Return a turn's stored chunks."""
         fingerprint = self.engine.describe().model.fingerprint
@@ -229,7 +238,7 @@ async def serve(
         if stores:
             registration = Registration(channel, settings.catalog, worker_id)
             storage = await open_storage(
-                # Which tails are stored must not depend on the machine's speed.
+                # What is stored must not depend on the machine's speed.
                 storage_settings(settings.model_copy(update={"min_tail_prefill_ms": 0}), description.layout, worker_id),
                 engine=engine,
                 fingerprint=description.model.fingerprint,

@@ -54,3 +54,19 @@ async def test_an_all_windowed_model_is_stored_when_prefill_outruns_checkpoints(
         restored = await reader.follow_up(cold, [7, 8], 12, chain=chain, sampling=WITH_LOGPROBS)
     assert restored.usage.restored_tokens == 2400
     assert_matches(pair, restored)
+
+
+@pytest.mark.parametrize("name", TOY_MODELS)
+async def test_a_conversation_that_began_too_short_to_store_is_restored_whole(stores, tmp_path, name: str) -> None:
+    pair = ModelPair.load(write_toy_model(tmp_path, name))
+    async with run_worker(tmp_path, stores) as writer, run_worker(tmp_path, stores) as reader:
+        with writer.storing_from(tokens=1_020):
+            short = await writer.submit(pair.prompt(990, seed=1), 4)
+            await writer.wait_idle()
+            has_only_windows = all(group.window for group in writer.engine.describe().layout.groups)
+            assert bool(await writer.lookup(short)) == has_only_windows
+            grown = await writer.follow_up(short, pair.prompt(20, seed=2), 12)  # The answer passes the limit.
+            chain = await writer.wait_until_stored(grown)
+        restored = await reader.follow_up(grown, [7, 8], 4, chain=chain, sampling=WITH_LOGPROBS)
+    assert [(part.tier, part.tokens) for part in restored.usage.restored_by_tier] == [(Tier.OBJECT, 1_024)]
+    assert_matches(pair, restored)

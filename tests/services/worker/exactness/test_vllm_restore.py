@@ -281,6 +281,26 @@ async def test_a_prefill_is_restored_in_another_process_and_zeros_are_noticed(ca
         assert logprob_error(control, expected) > 10 * MAX_LOGPROB_ERROR, f"zeros in {group.name} went unnoticed"
 
 
+@pytest.mark.parametrize("grows_in", ["answer", pytest.param("prompt", marks=pytest.mark.slow)])
+async def test_a_conversation_that_began_too_short_to_store_is_restored_whole(case, model, workers, grows_in) -> None:
+    origin, reader = workers.values()
+    text = PromptGenerator(model, seed=6)
+    end = 3 * case.chunk_tokens
+    with origin.storing_from(tokens=end - 2):
+        short = await origin.submit(text.prompt(end - 10), 2)
+        await origin.wait_idle()
+        assert bool(await origin.lookup(short)) == all(case.groups), "only a model without full attention stores it"
+        grown = await origin.follow_up(short, text.continuation(10 if grows_in == "prompt" else 3), 7)
+        assert grown.usage.computed_tokens < 2 * case.chunk_tokens, "the skipped chunks were computed again"
+        chain = await origin.wait_until_stored(grown)
+
+    options = {"tenant_salt": grown.request.tenant_salt, "sampling": GREEDY}
+    on_device = await origin.submit(grown.tokens, 3, **options)
+    expected = on_device.output, [entry.logprob for entry in on_device.logprobs]
+    await reader.evict_all()
+    assert_exact(await reader.restore(grown.tokens, 3, chain, Tier.OBJECT, end, **options), expected)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("tier", [Tier.RAM, Tier.SSD], ids=["ram", "ssd"])
 async def test_from_a_local_tier_after_eviction(workers, conversation, tier: Tier) -> None:

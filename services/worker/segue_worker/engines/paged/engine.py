@@ -361,9 +361,9 @@ class PagedEngine(Engine):
         """Record that the checkpointer has stored (`durable`) or dropped a range."""
         self.pool.settle_checkpoint(token_range, durable=durable)
 
-    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
+    def backfill(self, last: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
         """Return a sequence's chunks up to `failed` for another checkpoint, because a parent of it was not stored."""
-        return self.pool.backfill(failed, skip)
+        return self.pool.backfill(last, skip)
 
     # --- Observation ---
 

@@ -360,7 +360,7 @@ class RemoteEngine:
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         pass
 
-    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
+    def backfill(self, last: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
         return ()
 
     # --- One job ---

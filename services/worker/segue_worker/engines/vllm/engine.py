@@ -610,8 +610,8 @@ class VllmEngine(Engine):
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         self._prefixes.settle(token_range, durable=durable)
 
-    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
-        return self._prefixes.backfill(failed, skip)
+    def backfill(self, last: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
+        return self._prefixes.backfill(last, skip)
 
     # --- Observation ---
 

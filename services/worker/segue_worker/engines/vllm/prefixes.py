@@ -362,16 +362,16 @@ class PrefixTree:
             for announced in self._announced_windows.values():
                 announced.discard(page.key)
 
-    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
-        """Announce `failed` and the chunks before it again, in order, except those whose hashes are in `skip`.
+    def backfill(self, last: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
+        """Announce `last` and the chunks before it again, in order, except those whose hashes are in `skip`.
 
         A chunk can be published only after its ancestors, so this repairs a chain of which storage lacks a part.
         """
         ranges = []  # From the last chunk to the first.
-        page = self._by_hash.get(failed.hash)
+        page = self._by_hash.get(last.hash)
         while page:
             if page.hash not in skip:
-                ranges.append(self._announce(page, _BACKFILL_ID, failed.assignment, failed.owner))
+                ranges.append(self._announce(page, _BACKFILL_ID, last.assignment, last.owner))
             page = self._by_hash.get(page.previous_chunk)
         return ranges[::-1]
 
@@ -382,7 +382,9 @@ class PrefixTree:
             last_pages = self._add_to_announced_windows(page)
         if not page.announced and page not in last_pages:
             last_pages.append(page)
-        return [self._announce(last_page, job.id, job.assignment, job.owner) for last_page in last_pages]
+        return [
+            self._announce(last_page, job.id, job.assignment, job.owner, len(job.tokens)) for last_page in last_pages
+        ]
 
     def _add_to_announced_windows(self, boundary: _Page, *, restored: bool = False) -> list[_Page]:
         """Record that the windows which end with the page `boundary` are announced, or were `restored`.
@@ -406,7 +408,9 @@ class PrefixTree:
                 page = self._by_hash.get(page.previous_chunk)
         return sorted(added, key=lambda page: page.end)
 
-    def _announce(self, page: _Page, sequence_id: int, assignment: AssignmentId, owner: str) -> CheckpointRange:
+    def _announce(
+        self, page: _Page, sequence_id: int, assignment: AssignmentId, owner: str, sequence_tokens: int = 0
+    ) -> CheckpointRange:
         """Mark the chunk or tail that ends with `page` as announced, and return its range.
 
         The range is `with_window` if the page is in `_announced_windows`, so add it there first.
@@ -426,4 +430,5 @@ class PrefixTree:
             tail=not page.ends_chunk,
             tokens=tokens,
             with_window=any(page.key in announced for announced in self._announced_windows.values()),
+            sequence_tokens=sequence_tokens,
         )

@@ -1,6 +1,7 @@
 """Saves computed KV cache chunks in the background, from the device to S3.
 
-The worker calls `enqueue` for each chunk that the engine completes. The chunk then passes through four steps:
+The worker calls `enqueue` for each chunk that the engine completes. Unless its sequence is too short to store (see
+`short_sequences`), the chunk then passes through four steps:
 
     device ──1 capture──▶ RAM ──2 look up──▶ not in S3 ──3 upload──▶ S3 ──4 publish──▶ durable
                            │          │                                                   ▲
@@ -56,6 +57,7 @@ from segue_worker.kv_transfer.checkpoint.pacer import UploadPacer
 from segue_worker.kv_transfer.checkpoint.prompts import PromptTracker
 from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Settlement, Stage, parents_first
 from segue_worker.kv_transfer.checkpoint.retries import NO_SEQUENCE, CheckpointRetrier
+from segue_worker.kv_transfer.checkpoint.short_sequences import ShortSequenceFilter
 from segue_worker.kv_transfer.checkpoint.unpublished import UnpublishedObjects
 from segue_worker.kv_transfer.metrics import CheckpointCounts
 from segue_worker.kv_transfer.retry import RetryDelay
@@ -136,8 +138,9 @@ class ChunkCheckpointer:
         # With `upload=drain`, the chunks deferred until the drain may fill half of the queue when it begins. The other
         # half is for the requests that are still running then.
         max_deferred = settings.max_pending // 2
-        self._retrier = CheckpointRetrier(engine, layout, self._queue, self.enqueue, max_deferred, counts)
+        self._retrier = CheckpointRetrier(engine, layout, self._queue, self._enqueue_range, max_deferred, counts)
         self._prompts = PromptTracker(layout, tiers, usage, self._retrier)
+        self._short_sequences = ShortSequenceFilter(layout, prefill, settings.min_tail_prefill_ms)
 
         # Captures and uploads.
         self._capture_executor = background_executor(settings.capture_threads, "capture")
@@ -238,8 +241,25 @@ class ChunkCheckpointer:
 
     # --- Calls from admission, the engine, restores and purges ---
 
+    @property
+    def min_stored_tokens(self) -> int:
+        """The length below which a sequence is not stored."""
+        return self._short_sequences.min_stored_tokens
+
     def enqueue(self, token_range: CheckpointRange) -> None:
         """Queue a chunk without blocking. The engine learns the result through `settle_checkpoint`."""
+        if self._short_sequences.skip_if_short(token_range):
+            self._counts.local_only += 1
+            self._engine.settle_checkpoint(token_range, durable=False)
+            return
+
+        if self._short_sequences.was_skipped(token_range.parent):
+            for ancestor in self._engine.backfill(token_range, skip={token_range.hash}):
+                self._enqueue_range(ancestor)
+        self._enqueue_range(token_range)
+
+    def _enqueue_range(self, token_range: CheckpointRange) -> None:
+        self._short_sequences.note_enqueued(token_range.hash)
         if self._defers_uploads:
             self._retrier.defer_until_drain(token_range)
         settlements = self._enqueue_checkpoint(token_range, is_window=False)
@@ -260,7 +280,8 @@ class ChunkCheckpointer:
 
     def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
         """Record the use of an admitted request's chunks. For a new request, also retry those that were dropped."""
-        self._prompts.note_prompt(fingerprint, request, chunk_hashes)
+        if len(request.tokens) >= self.min_stored_tokens:
+            self._prompts.note_prompt(fingerprint, request, chunk_hashes)
 
     def enqueue_restored(self, restore: RestorePlan, load: ChunkLoad) -> None:
         """Save a restored chunk that S3 seems to lack, unless it is pending or known to be durable."""

@@ -114,7 +114,7 @@ class CheckpointRetrier:
         engine: Supplies new ranges of a prefix for a backfill.
         layout: The model's layer groups.
         queue: The checkpointer's queue, which knows the chunks that are pending, durable, dropped or reused.
-        enqueue: The checkpointer's `enqueue`. If it drops a chunk, it calls back into this object before it returns.
+        enqueue: Puts a range into that queue. If it drops a chunk, it calls back into this object before it returns.
         max_deferred: The most chunks to remember for a worker that uploads only in a drain.
         counts: The metrics to update.
     """

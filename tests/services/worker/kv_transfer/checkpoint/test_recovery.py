@@ -15,6 +15,7 @@ from segue_worker.engines.base import JobEnded, RangeCompleted
 from segue_worker.engines.echo.engine import EchoEngine
 from segue_worker.engines.echo.model import LAYOUT
 from segue_worker.kv_transfer.base import RestoreEnd
+from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue, Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.settings import WorkerSettings
@@ -277,7 +278,7 @@ async def evict_to(catalog, chunks: int) -> None:
 
 @pytest.mark.parametrize("next_turn", [1_020, 1_600], ids=["only a cheap tail", "new chunks"])
 async def test_an_evicted_prefix_is_stored_again_at_the_next_turn_without_a_wasted_upload(start, catalog, next_turn):
-    worker = await start(checkpoint=CheckpointSettings(min_tail_prefill_ms=50), prefill_ms_per_token=0.01)
+    worker = await start(checkpoint=CheckpointSettings(min_tail_prefill_ms=50), prefill_ms_per_token=0.1)
     await serve(worker, CHAT[:1_000])
     await wait_idle(worker)
     await evict_to(catalog, chunks=2)
@@ -363,3 +364,40 @@ async def test_a_drain_does_not_upload_the_recent_chunks_of_a_purged_tenant(star
     await wait_idle(worker)
     await worker.checkpointer.drop_owner(worker.model.owner)
     assert await worker.drain() == 0 and not await worker.lookup(CHAT)
+
+
+async def test_a_short_conversation_is_stored_only_once_it_has_grown_and_then_whole(start):
+    settings = CheckpointSettings(min_tail_prefill_ms=50)
+    worker = await start(checkpoint=settings, prefill_ms_per_token=0.04, ram_bytes=RAM_BYTES)
+    counts = worker.counts.checkpoint
+    with patch.object(UsageReporter, "record") as record_use:
+        for length in (200, 600, 1_249):
+            await serve(worker, CHAT[:length])
+    assert counts.local_only == 7, "four chunks and three tails"
+    assert not (counts.enqueued or record_use.called or worker.ram.objects())
+
+    assert await serve(worker, CHAT[:1_270]) == 1_249  # This turn completes no chunk.
+    await worker.wait_idle()
+    entries = await worker.lookup(CHAT)
+    assert [entry.chunk.end for entry in entries] == [256, 512, 768, 1_024]
+    assert worker.engine.describe().model.restorable(entries) == 4
+    assert counts.enqueued == 5 and not any(counts.dropped.values())
+
+
+async def test_the_first_chunks_of_a_long_prompt_are_not_skipped(start, bucket):
+    worker = await start(checkpoint=CheckpointSettings(min_tail_prefill_ms=50), prefill_ms_per_token=0.04)
+    await serve(worker, CHAT[:1_280])
+    await assert_durable(worker, bucket, CHAT[:1_280])
+    assert not worker.counts.checkpoint.local_only
+
+
+async def test_a_long_prompt_brings_a_short_shared_prefix_into_ram_without_the_catalog(start):
+    settings = CheckpointSettings(min_tail_prefill_ms=50, upload_only_in_drain=True)
+    worker = await start(checkpoint=settings, prefill_ms_per_token=0.04, ram_bytes=RAM_BYTES)
+    await serve(worker, CHAT[:520] + random_tokens(50, seed=2))
+    assert not worker.counts.checkpoint.enqueued
+    assert await serve(worker, CHAT[:1_536]) >= 512
+    await worker.wait_idle()
+    worker.engine.capture = Mock(return_value=None)
+    assert await worker.drain() == 0
+    assert worker.engine.describe().model.restorable(await worker.lookup(CHAT)) == 6

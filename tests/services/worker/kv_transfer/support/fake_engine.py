@@ -74,6 +74,7 @@ class Model:
                 end=node.end,
                 tail=node.is_tail,
                 tokens=tuple(tokens[node.start : node.end]),
+                sequence_tokens=len(tokens),
             )
             for node in chain.plan(chain.root(self.fingerprint, self.salt, chunking), tokens, chunking).nodes
         ]
@@ -149,7 +150,7 @@ class FakeEngine:
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         self.settled.append((token_range, durable))
 
-    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
+    def backfill(self, last: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
         return ()
 
 
