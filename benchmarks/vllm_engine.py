@@ -131,6 +131,7 @@ async def measure(args: argparse.Namespace) -> dict[str, Any]:
     chosen = {name: str(getattr(args, name)) for name in ("threads", "dtype", "kv_cache_bytes")}
     context = max(args.history_tokens, args.output_tokens) + 2 * CHUNK_TOKENS
     settings = vllm_settings(args.vllm_args) | chosen | {"max_context": str(context)}
+    settings["min_tail_prefill_ms"] = "0"  # The cost of checkpoints is measured with short prompts, on any device.
     print("starting Segue and vllm serve", file=sys.stderr)
     async with deploy(args.model, engine="vllm", workers=1, worker_settings=settings) as segue, Supervisor() as plain:
         (port,) = free_ports(1)
