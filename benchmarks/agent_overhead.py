@@ -1,13 +1,14 @@
-"""Measure what an agent's step and a streamed token cost around the model, beside NVIDIA Dynamo.
+"""Measure what a request and a streamed token cost around the model, beside NVIDIA Dynamo and vLLM's API server.
 
-Both systems have two simulated workers that take 20 ms for a decode step and 2 ms for 1,000 prefilled tokens. They get
-the same requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
+Segue and Dynamo have two simulated workers that take 10 ms for a decode step and prefill 25,000 tokens/s. Segue's store
+their KV cache as under `segue up`. One `vllm serve` runs a tiny model at its own speed, so only the CPU time of its API
+server is comparable. All get the same requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
 
+- `short` sends 10 new prompts of 200 tokens per second, and asks for one token.
+- `chat` sends 24 new prompts of 1,000 tokens per second, and asks for 50. That keeps both workers busy.
 - `step` resends a history of about 95,000 tokens with 16 tools and 140 tool calls. It adds the last answer and a tool
   result of about 400 tokens, and asks for 16 tokens.
 - `rewritten_step` does the same, but sends the last answer back in another form.
-- `busy_step` has eight agents take rewritten steps without a delay. Its TTFT is mostly queueing for two cores.
-- `short_step` is a step after a history of 2,000 tokens without tools, which shows the fixed cost of a request.
 - `screenshot_step` is a step in which 50 of the earlier tool results are screenshots of 450 kB. It runs only on
   `segue-images`, which has Qwen3.8's template and rule for images. Its `excess` is the CPU time that the ingress takes
   beyond a `step`, as a multiple of the time for parsing its body and hashing the images' text.
@@ -15,7 +16,9 @@ the same requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
 - `token` streams 128 answers of 400 tokens at once. Its cost includes that of starting the requests.
 
 CPU time is that of whole processes, including their children and their deferred work, minus the CPU time that they use
-while idle for as long. Reading it needs Linux. Segue writes its request log.
+while idle for as long. Reading it needs Linux. Segue writes its request log. `front` is Segue's ingress, tokenizers and
+router, Dynamo's front end, or vLLM's API server. `all` adds the workers, the catalog, etcd and MinIO.
+`lookups` in the catalog and `uploads` of chunks are counted per request.
 """
 
 from __future__ import annotations
@@ -32,13 +35,13 @@ import shutil
 import statistics
 import tempfile
 import time
-from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
-from dataclasses import asdict, dataclass, field, replace
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import asdict, dataclass, replace
 from importlib.metadata import distribution
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 from urllib.parse import urlsplit
 
@@ -49,49 +52,61 @@ from huggingface_hub import hf_hub_download
 from pydantic_core import from_json
 from tokenizers import Tokenizer
 
-from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.dynamo import run_dynamo
+from benchmarks.support.gpu_speed.cluster import run_disposable_cluster
+from benchmarks.support.measured_system import TIMEOUT_S, System
 from benchmarks.support.report import progress, save_report, spread
 from benchmarks.support.servers import log_file
+from benchmarks.support.vllm_api_server import run_vllm
 from segue.secrets.certificates import Authority
 from segue.service.access import Role
 from segue.service.malloc import TRANSFER_BUFFER_BYTES, keep_freed_memory
 from segue_cli.demo.scenario import demo_text
-from segue_cli.embedded.children import Child
-from segue_cli.embedded.cluster import ClusterSpec, run_cluster
+from segue_cli.embedded.cluster import ClusterSpec
 from segue_cli.embedded.models import DEMO_MODEL
 from tests.support.otlp import otlp_receiver
-from tests.support.processes import descendants
 from tests.support.vision_models import VISION_FAMILIES
 
-SYSTEMS = ("segue", "dynamo", "segue-tls", "segue-traced", "segue-images")
+
+class Arrivals(NamedTuple):
+    """Unrelated requests that arrive at a fixed rate, however fast they are answered."""
+
+    per_s: float
+    prompt_words: int
+    output_tokens: int
+
+
+RIVALS = ("dynamo", "vllm")
+SYSTEMS = ("segue", *RIVALS, "segue-tls", "segue-traced", "segue-images")
 IMAGE_CASES = ("step", "screenshot_step")
 VISION = VISION_FAMILIES["qwen"]
-PREFILL_MS = 0.002  # For each token. If prefill were free, a router would have no reason to prefer a cached prefix.
-STEP_MS = 20  # A worker's decode step.
+PREFILL_MS = 0.04  # For each token.
+STEP_MS = 10  # A worker's decode step.
 LANES = 128
 MAX_CONTEXT = 131_072
+
+ARRIVALS = {
+    "short": Arrivals(per_s=10, prompt_words=170, output_tokens=1),
+    "chat": Arrivals(per_s=24, prompt_words=880, output_tokens=50),
+}
+ARRIVALS_S = 10.0
 
 # The cases with an agent's steps.
 TOOLS = 16
 EARLIER_CALLS = 140  # The tool calls in the history.
-STEPS = 5  # The measured steps of each agent in a round.
+STEPS = 5  # The measured steps in a round.
 STEP_TOKENS = 16  # The length of a step's answer.
-BUSY_AGENTS = 8
 SCREENSHOTS = 50
 SCREENSHOT_BYTES = 450_000
 SCREEN = (1_280, 720)  # Width and height, in pixels.
-STEP_DELAY_S = 0.3  # Between the steps of a lone agent.
+STEP_DELAY_S = 0.3  # Between two steps.
 
 # The case `token`.
 STREAMS = 128
 STREAM_TOKENS = 400
 
-IDLE_S = 2.0  # One measurement of the idle CPU use.
-SETTLE_S = 1.5  # Long enough for checkpoints and batched records to be written.
-WARM_UP_S = 10.0  # Long enough for the history's chunks to be stored.
+WARM_UP_REQUESTS = 8
 MAX_COMPUTED_TOKENS = 1_024  # A step that computes more has missed the prefix cache.
-TIMEOUT_S = 60.0
 HEAD = b"POST /v1/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
 END_OF_BODY = b"\r\n0\r\n\r\n"
 WORDS = [word for word in demo_text().split() if word.isascii() and word.isalpha()]
@@ -99,68 +114,13 @@ WORDS = [word for word in demo_text().split() if word.isascii() and word.isalpha
 Json = dict[str, Any]
 
 
-@dataclass
-class System:
-    """A running system: the HOST:PORT of its API, its processes by service, and their idle CPU ms per second.
-
-    If it takes images, `image_log` is the file of events that support/image_hooks/sitecustomize.py describes.
-    """
-
-    address: str
-    services: dict[str, list[Child]]
-    image_log: Path | None = None
-    idle_ms_per_s: dict[str, float] = field(default_factory=dict)
-
-    def take_image_events(self) -> Counter[str]:
-        """Count the events since the last call."""
-        if self.image_log is None:
-            return Counter()
-        events = Counter(self.image_log.read_text().split())
-        self.image_log.write_text("")
-        return events
-
-    @contextmanager
-    def cpu_ms(self) -> Iterator[dict[str, float]]:
-        """Yield a dictionary that afterwards holds each service's CPU time beyond its idle use."""
-        used: dict[str, float] = {}
-        before = self._total_ms()
-        started = time.perf_counter()
-        yield used
-        elapsed_s = time.perf_counter() - started
-        for name, total in self._total_ms().items():
-            used[name] = total - before[name] - self.idle_ms_per_s.get(name, 0.0) * elapsed_s
-        used["front"] = sum(ms for name, ms in used.items() if name not in ("workers", "minio"))
-
-    async def measure_idle(self) -> None:
-        """Set the idle use to the median of three periods, because one of them may hold a rare task."""
-        self.idle_ms_per_s = {}
-        periods = []
-        for _ in range(3):
-            with self.cpu_ms() as used:
-                await asyncio.sleep(IDLE_S)
-            periods.append(used)
-        self.idle_ms_per_s = {
-            name: statistics.median(used[name] for used in periods) / IDLE_S for name in self.services
-        }
-
-    def _total_ms(self) -> dict[str, float]:
-        def pids(child: Child) -> list[int]:
-            if child.pid is None:
-                raise RuntimeError(f"{child.spec.name} has exited")
-            return [child.pid, *descendants(child.pid)]
-
-        return {
-            name: 1_000 * sum(cpu_seconds(pid) for child in children for pid in pids(child))
-            for name, children in self.services.items()
-        }
-
-
 @dataclass(frozen=True)
 class Answer:
-    """The bytes of a streamed response, and the time until its first text."""
+    """The bytes of a streamed response, and the times until its first text and its end."""
 
     stream: bytes
     ttft_ms: float
+    duration_s: float
 
     @property
     def text(self) -> str:
@@ -215,6 +175,10 @@ async def start(name: str, state: Path) -> AsyncIterator[System]:
             dynamo = await stack.enter_async_context(running)
             yield System(dynamo.address, {"front": [dynamo.front_end], "workers": [dynamo.workers]})
             return
+        if name == "vllm":
+            address, server = await stack.enter_async_context(run_vllm(model, sink, lanes=LANES))
+            yield System(address, {"front": [server]}, runs_model=True)
+            return
         settings = {
             "model": model,
             "echo_prefill_ms": PREFILL_MS,
@@ -224,6 +188,7 @@ async def start(name: str, state: Path) -> AsyncIterator[System]:
             "max_context": MAX_CONTEXT,
             "max_num_batched_tokens": 16_384,
         }
+        await asyncio.to_thread(state.mkdir)
         spec = ClusterSpec(
             state, engine="echo", restart=False, worker_settings={k: str(v) for k, v in settings.items()}
         )
@@ -237,22 +202,27 @@ async def start(name: str, state: Path) -> AsyncIterator[System]:
             collector = await stack.enter_async_context(otlp_receiver())
             spec = replace(spec, otlp_endpoint=collector.endpoint)
         image_log = None
-        hooks = {}
+        # MinIO would scan the whole bucket about once a minute, at the expense of the case that happens to run.
+        environment = {"_MINIO_SCANNER": "off"}
         if name == "segue-images":
             (model / "rule.json").write_text(json.dumps(asdict(VISION.rule)))
             path = [str(Path(__file__).parent / "support/image_hooks"), *filter(None, [os.getenv("PYTHONPATH")])]
             image_log = model / "events"
-            hooks = {"PYTHONPATH": os.pathsep.join(path), "IMAGE_HOOKS_FOLDER": str(model)}
-        with patch.dict(os.environ, hooks):
-            cluster = await stack.enter_async_context(run_cluster(spec, sink))
+            environment |= {"PYTHONPATH": os.pathsep.join(path), "IMAGE_HOOKS_FOLDER": str(model)}
+        with patch.dict(os.environ, environment):
+            cluster = await stack.enter_async_context(
+                run_disposable_cluster(spec, sink, echo_worker="benchmarks.support.storing_worker")
+            )
         services = {
             "ingress": [cluster.ingress],
             "router": cluster.routers,
-            "catalog": [cluster.catalog, cluster.etcd],
+            "catalog": [cluster.catalog],
+            "etcd": [cluster.etcd],
             "workers": [worker.child for worker in cluster.workers.values()],
             "minio": [cluster.s3],
         }
-        yield System(urlsplit(cluster.base_url).netloc, services, image_log)
+        metrics_urls = [cluster.metrics_urls["catalog"], *(worker.metrics_url for worker in cluster.workers.values())]
+        yield System(urlsplit(cluster.base_url).netloc, services, metrics_urls, image_log)
         if not any("output_tokens" in line for line in cluster.ingress.last_lines):
             raise RuntimeError("the ingress logged no request, so its CPU time is too low: unset SEGUE_LOG_LEVEL")
         if name == "segue-traced" and not collector.spans:
@@ -318,79 +288,89 @@ async def receive_ms(system: System, size: int) -> float:
     host, _, port = system.address.rpartition(":")
     async with asyncio.timeout(TIMEOUT_S):
         reader, writer = await asyncio.open_connection(host, int(port))
-        with closing(writer), system.cpu_ms() as cpu_ms:
+        with closing(writer):
+            before = system.busy_ms()
             writer.write(HEAD + b"content-length: %d\r\n\r\n" % size + b"x" * size)
             await reader.readuntil(b"invalid_json")
-    return cpu_ms["ingress"]
+            return system.busy_ms()["ingress"] - before["ingress"]
 
 
-async def chat(address: str, fields: Json, tokens: int) -> Answer:
+async def chat(system: System, fields: Json, tokens: int) -> Answer:
     """Stream a chat completion. An HTTP library would take as much CPU as the systems, so this reads the socket."""
-    options = {"stream": True, "stream_options": {"include_usage": True}, "temperature": 1, "ignore_eos": True}
-    body = json.dumps({"model": "echo", "max_tokens": tokens, **options, **fields}).encode()
-    host, _, port = address.rpartition(":")
-    async with asyncio.timeout(TIMEOUT_S):
-        reader, writer = await asyncio.open_connection(host, int(port), limit=1 << 22)
-        with closing(writer):
-            started = time.perf_counter()
-            writer.write(HEAD + b"content-length: %d\r\n\r\n" % len(body) + body)
-            stream = await reader.readuntil(b"\r\n\r\n")
-            if not stream.startswith(b"HTTP/1.1 200"):
-                raise RuntimeError(f"a request failed: {stream + await reader.read(1_000)!r}")
-            while not (re.search(rb'"content":"[^"]', stream) or stream.endswith(END_OF_BODY)):
-                stream += await reader.readuntil(b"\r\n")
-            ttft_ms = 1_000 * (time.perf_counter() - started)
-            while not stream.endswith(END_OF_BODY):
-                stream += await reader.readuntil(END_OF_BODY[2:])
-    answer = Answer(stream, ttft_ms)
+    options = {"stream": True, "stream_options": {"include_usage": True}, "ignore_eos": True}
+    # An echo worker follows the seed only if it samples, whereas sampling would slow a model down.
+    temperature = 0 if system.runs_model else 1
+    body = json.dumps({"model": "echo", "max_tokens": tokens, "temperature": temperature, **options, **fields}).encode()
+
+    async with asyncio.timeout(TIMEOUT_S), system.connection() as (reader, writer):
+        started = time.perf_counter()
+        writer.write(HEAD + b"content-length: %d\r\n\r\n" % len(body) + body)
+        stream = await reader.readuntil(b"\r\n\r\n")
+        if not stream.startswith(b"HTTP/1.1 200"):
+            raise RuntimeError(f"a request failed: {stream + await reader.read(1_000)!r}")
+        while not (re.search(rb'"content":"[^"]', stream) or stream.endswith(END_OF_BODY)):
+            stream += await reader.readuntil(b"\r\n")
+        ttft_ms = 1_000 * (time.perf_counter() - started)
+        while not stream.endswith(END_OF_BODY):
+            stream += await reader.readuntil(END_OF_BODY[2:])
+    answer = Answer(stream, ttft_ms, duration_s=time.perf_counter() - started)
     if b"[DONE]" not in stream or answer.count("completion_tokens") != tokens:
         raise RuntimeError(f"a stream did not deliver {tokens} tokens; it ended with {answer.stream[-1_000:]!r}")
     return answer
 
 
-async def measure_steps(
-    system: System, history: Json, rng: random.Random, *, rewrite: bool, agents: int = 1
-) -> dict[str, float]:
-    """Let each agent branch off the history with one step that is not measured, and return the cost of a further step.
+async def measure_arrivals(system: System, arrivals: Arrivals, rng: random.Random) -> dict[str, float]:
+    """Return the cost of a request with a new prompt, and the mean number of `streams` in the whole system."""
 
-    A lone agent waits between its steps. Several agents do not, so the processes' CPU caches stay warm.
-    """
+    async def send(delay_s: float, prompt: str) -> Answer:
+        await asyncio.sleep(delay_s)
+        fields = {"messages": [{"role": "user", "content": prompt}], "seed": 50}
+        return await chat(system, fields, arrivals.output_tokens)
 
-    async def step(messages: list[Json], text: str, rng: random.Random, *, calls: bool) -> Answer:
-        messages += tool_turn(rng, text, 300, calls=calls)
-        return await chat(system.address, history | {"messages": messages}, STEP_TOKENS)
+    prompts = [prose(rng, arrivals.prompt_words) for _ in range(round(arrivals.per_s * ARRIVALS_S))]
+    async with system.cost() as cost:
+        started = time.perf_counter()
+        answers = await asyncio.gather(*(send(index / arrivals.per_s, prompt) for index, prompt in enumerate(prompts)))
+        elapsed_s = time.perf_counter() - started
+    return {
+        "prompt_tokens": statistics.median(answer.count("prompt_tokens") for answer in answers),
+        "ttft_ms": statistics.median(answer.ttft_ms for answer in answers),
+        "streams": sum(answer.duration_s for answer in answers) / elapsed_s,
+        **cost.per_request(len(answers)),
+    }
 
-    async def take_steps(messages: list[Json], answer: Answer, rng: random.Random) -> None:
+
+async def measure_steps(system: System, history: Json, rng: random.Random, *, rewrite: bool) -> dict[str, float]:
+    """Branch off the history with one step that is not measured, and return the cost of a further step."""
+    messages = list(history["messages"])
+
+    async def step(text: str, *, calls: bool) -> Answer:
+        messages.extend(tool_turn(rng, text, 300, calls=calls))
+        return await chat(system, history | {"messages": messages}, STEP_TOKENS)
+
+    answer = await step(prose(rng, 20), calls=True)
+    await system.settle()
+
+    answers = []
+    async with system.cost() as cost:
         for _ in range(STEPS):
-            answer = await step(messages, answer.text.upper() if rewrite else answer.text, rng, calls=rewrite)
+            answer = await step(answer.text.upper() if rewrite else answer.text, calls=rewrite)
             if answer.computed_tokens > MAX_COMPUTED_TOKENS:
                 raise RuntimeError(f"a step missed the prefix cache: {answer.stream[-1_000:]!r}")
             answers.append(answer)
-            await asyncio.sleep(STEP_DELAY_S if agents == 1 else 0)
-
-    answers: list[Answer] = []
-    branches = []
-    for _ in range(agents):
-        messages = list(history["messages"])
-        first_answer = await step(messages, prose(rng, 20), rng, calls=True)
-        branches.append((messages, first_answer, random.Random(rng.random())))
-    await asyncio.sleep(SETTLE_S)
-
-    with system.cpu_ms() as cpu_ms:
-        await asyncio.gather(*(take_steps(*branch) for branch in branches))
-        await asyncio.sleep(SETTLE_S)
+            await asyncio.sleep(STEP_DELAY_S)
     return {
         "prompt_tokens": statistics.median(answer.count("prompt_tokens") for answer in answers),
         "computed_tokens": statistics.mean(answer.computed_tokens for answer in answers),
         "ttft_ms": statistics.median(answer.ttft_ms for answer in answers),
-        **{f"{name}_cpu_ms": used / len(answers) for name, used in cpu_ms.items()},
+        **cost.per_request(len(answers)),
     }
 
 
 async def measure_screenshots(system: System, history: Json, rng: random.Random) -> dict[str, float]:
     """Add new screenshots to the history, and return the cost of a step once they are cached, beside its baseline."""
     history = with_screenshots(history, rng)
-    await chat(system.address, history, STEP_TOKENS)
+    await chat(system, history, STEP_TOKENS)
     events = system.take_image_events()
     if events["upload"] != SCREENSHOTS or events["decode"] < SCREENSHOTS:
         raise RuntimeError(f"{SCREENSHOTS} new screenshots should be decoded, and uploaded once: {events}")
@@ -412,18 +392,28 @@ async def measure_tokens(system: System, rng: random.Random) -> dict[str, float]
     """Return the cost of a token. The requests offer a tool, so their text is scanned for calls."""
     shared = {"tools": [make_tool(rng, 0)], "seed": 500}
     requests = [shared | {"messages": [{"role": "user", "content": prose(rng, 500)}]} for _ in range(STREAMS)]
-    with system.cpu_ms() as cpu_ms:
+    async with system.cost() as cost:
         started = time.perf_counter()
-        answers = await asyncio.gather(*(chat(system.address, fields, STREAM_TOKENS) for fields in requests))
+        answers = await asyncio.gather(*(chat(system, fields, STREAM_TOKENS) for fields in requests))
         elapsed_s = time.perf_counter() - started
-        await asyncio.sleep(SETTLE_S)
     tokens = STREAMS * STREAM_TOKENS
     return {
         "ms_per_token": 1_000 * elapsed_s / STREAM_TOKENS,
         # A system that falls behind sends several tokens in one event, which makes its cost look lower.
         "tokens_per_event": tokens / sum(answer.stream.count(b"data: ") for answer in answers),
-        **{f"{name}_cpu_us": 1_000 * used / tokens for name, used in cpu_ms.items()},
+        **{f"{name}_cpu_us": 1_000 * used / tokens for name, used in cost.cpu_ms.items()},
     }
+
+
+async def warm_up(system: System, history: Json) -> None:
+    """Cache the history, check that its lookups and uploads are counted, and give every worker its first requests."""
+    async with system.cost() as cost:
+        await chat(system, history, STEP_TOKENS)
+        rng = random.Random(0)
+        requests = [{"messages": [{"role": "user", "content": prose(rng, 100)}]} for _ in range(WARM_UP_REQUESTS)]
+        await asyncio.gather(*(chat(system, fields, STEP_TOKENS) for fields in requests))
+    if not all(cost.counts.values()):
+        raise RuntimeError(f"a long prompt should be looked up and uploaded: {cost.counts}")
 
 
 async def measure(system: System, history: Json, cases: list[str], seed: int) -> dict[str, float]:
@@ -443,11 +433,8 @@ async def measure(system: System, history: Json, cases: list[str], seed: int) ->
             figures = await measure_screenshots(system, history, rng)
         elif case == "token":
             figures = await measure_tokens(system, rng)
-        elif case == "short_step":
-            short = {"messages": [{"role": "system", "content": prose(rng, 800)}], "seed": 100}
-            figures = await measure_steps(system, short, rng, rewrite=False)
-        elif case == "busy_step":
-            figures = await measure_steps(system, history, rng, rewrite=True, agents=BUSY_AGENTS)
+        elif case in ARRIVALS:
+            figures = await measure_arrivals(system, ARRIVALS[case], rng)
         else:
             figures = await measure_steps(system, history, rng, rewrite=case == "rewritten_step")
         results |= {f"{case}.{name}": value for name, value in figures.items()}
@@ -462,14 +449,16 @@ async def measure(system: System, history: Json, cases: list[str], seed: int) ->
 
 
 def summarize(rounds: dict[str, list[dict[str, float]]]) -> dict[str, Json]:
-    """Return the spread of each figure by system, and of Segue's ratio to Dynamo within a round."""
-    if "segue" in rounds and "dynamo" in rounds:
-        pairs = zip(rounds["segue"], rounds["dynamo"], strict=True)
+    """Return the spread of each figure by system, and of Segue's ratio to each rival within a round."""
+    for rival in RIVALS:
+        if "segue" not in rounds or rival not in rounds:
+            continue
+        pairs = zip(rounds["segue"], rounds[rival], strict=True)
         ratios = [{key: ours[key] / theirs[key] for key in ours if key in theirs} for ours, theirs in pairs]
         length_ratios = [value for row in ratios for key, value in row.items() if key.endswith("prompt_tokens")]
         if any(abs(ratio - 1) > 0.01 for ratio in length_ratios):
-            raise RuntimeError(f"the systems' prompts differ in length by more than 1 %: {rounds}")
-        rounds = rounds | {"segue/dynamo": ratios}
+            raise RuntimeError(f"the prompts of segue and {rival} differ in length by more than 1 %: {rounds}")
+        rounds = rounds | {f"segue/{rival}": ratios}
     return {name: {key: spread(row[key] for row in rows) for key in rows[0]} for name, rows in rounds.items()}
 
 
@@ -492,8 +481,8 @@ async def run(names: list[str], cases: list[str], rounds: int) -> None:
         for name in names:
             progress(f"starting {name}")
             systems[name] = await stack.enter_async_context(start(name, folder / name))
-            await chat(systems[name].address, history, STEP_TOKENS)
-        await asyncio.sleep(WARM_UP_S)
+            stack.callback(systems[name].close)
+            await warm_up(systems[name], history)
         for index in range(rounds):
             progress(f"round {index + 1} of {rounds}")
             for name in names[::-1] if index % 2 else names:
@@ -505,9 +494,9 @@ async def run(names: list[str], cases: list[str], rounds: int) -> None:
 
 def main() -> None:
     """Run the benchmark."""
-    cases = ["step", "rewritten_step", "busy_step", "short_step", "screenshot_step", "token"]
+    cases = [*ARRIVALS, "step", "rewritten_step", "screenshot_step", "token"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3, help="Rounds, of about 50 s for each system.")
+    parser.add_argument("--rounds", type=int, default=3, help="Rounds, of about a minute for each system.")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="The systems to run.")
     parser.add_argument("--cases", nargs="+", choices=cases, default=cases, help="The cases to run.")
     args = parser.parse_args()

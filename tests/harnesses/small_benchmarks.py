@@ -115,9 +115,9 @@ RUNS = {
     "agent_overhead": SmallRun(
         "--rounds 1 --systems segue segue-images",
         ("segue", "token.tokens_per_event", "median"),
-        {"EARLIER_CALLS": 1, "STEPS": 1, "BUSY_AGENTS": 2, "STREAMS": 2, "STREAM_TOKENS": 4, "STEP_MS": 1}
-        | {"STEP_DELAY_S": 0, "IDLE_S": 0.01, "SETTLE_S": 0, "WARM_UP_S": 0, "MAX_COMPUTED_TOKENS": math.inf}
-        | {"SCREENSHOTS": 1},
+        {"EARLIER_CALLS": 1, "STEPS": 1, "STREAMS": 2, "STREAM_TOKENS": 4, "STEP_MS": 1}
+        | {"STEP_DELAY_S": 0, "ARRIVALS_S": 0.1, "MAX_COMPUTED_TOKENS": math.inf, "SCREENSHOTS": 1}
+        | {"benchmarks.support.measured_system.IDLE_S": 0.01, "benchmarks.support.measured_system.SETTLE_S": 0.1},
     ),
     "background": SmallRun(
         "--cases delay takeover --responses 2 --rounds 1 --load-rounds 0",

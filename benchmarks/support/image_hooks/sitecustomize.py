@@ -43,7 +43,7 @@ def _log_events(folder: Path) -> None:
     ImageStore.keep = logged_keep  # type: ignore[method-assign]
 
 
-if "segue_worker" in sys.orig_argv:
+if "benchmarks.support.storing_worker" in sys.orig_argv:
     _give_rule(Path(os.environ["IMAGE_HOOKS_FOLDER"]))
 elif "segue_ingress" in sys.orig_argv:
     _log_events(Path(os.environ["IMAGE_HOOKS_FOLDER"]))
