@@ -11,6 +11,10 @@ it uploads its body (`endpoint.Exchange`). To evict a connection is to close it 
 - Too many connections without a slot hold unread output or pipelined requests.
 - The client has been behind with reading (uvicorn's `write_paused`) for `_STALL_TIMEOUT_S`.
 - The connection has been idle for the keep-alive timeout.
+
+A client can upload one receive buffer per round trip. The kernel grows that buffer to suit the link, up to megabytes,
+as the ingress reads from it. Setting its size ends that for good, so `limit_receive_buffer` does it only for a client
+that pipelines requests, or that sends more than a few small requests without a key.
 """
 
 from __future__ import annotations
@@ -33,6 +37,8 @@ _STATE_KEY = "connection"
 _STALL_TIMEOUT_S = 30.0
 _WRITE_BUFFER_BYTES = 16 << 10  # With more unsent output than this, the client counts as behind with reading.
 _MAX_BUFFERING_CONNECTIONS = 128  # Without a request slot. Each can hold about 0.5 MiB, most of it in the kernel.
+_LIMITED_RECEIVE_BUFFER_BYTES = 64 << 10
+_MAX_BYTES_WITHOUT_KEY = 8 << 10  # Enough for a health check or a CORS preflight, and too little to grow the buffer.
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER, enabled with a timeout of 0 s, makes a close send a reset.
 _MAX_HEADERS = 128
 _MAX_HEAD_BYTES = 32 << 10  # The head of a request is its URL and its headers.
@@ -78,6 +84,7 @@ class Connection(FlowControl):
     Attributes:
         tenant: The id of the tenant that last authenticated on it, or "" if none has.
         has_slot: Whether its request holds one of the `max_requests` slots.
+        received_bytes: The bytes read from it so far.
         lost: Whether it is closed or evicted.
         on_lost: Called when that happens.
         evict: Closes it at once, so that the client sees an unfinished response as an error.
@@ -93,6 +100,7 @@ class Connection(FlowControl):
         super().__init__(transport)
         self.tenant = ""
         self.has_slot = False
+        self.received_bytes = 0
         self.lost = False
         self.on_lost: Callable[[], None] | None = None
         self.evict = evict
@@ -127,7 +135,19 @@ class Connection(FlowControl):
         uploading = parser.their_state is h11.SEND_BODY and not parser.they_are_waiting_for_100_continue
         return uploading and not parser.keep_alive
 
+    def limit_receive_buffer(self) -> None:
+        """Fix the kernel's receive buffer at a small size, if the client has no claim to a large one.
+
+        Do not call this between a request's arrival and its authentication, when a valid key is not known yet.
+        """
+        sends_without_key = not self.tenant and self.received_bytes > _MAX_BYTES_WITHOUT_KEY
+        if (sends_without_key or self._parser.has_pipelined_requests) and not self._transport.is_closing():
+            tcp_socket = self._transport.get_extra_info("socket")
+            with suppress(OSError):  # Some kernels refuse this after the client has reset the connection.
+                tcp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _LIMITED_RECEIVE_BUFFER_BYTES)
+
     def resume_reading(self) -> None:
+        self.limit_receive_buffer()  # A handler authenticates before it reads or responds, which leads here.
         # uvicorn resumes reading for each pipelined request that it serves. Unless the waiting ones are served first,
         # their buffer could thus grow without bound.
         if not self._parser.has_pipelined_requests:
@@ -226,7 +246,11 @@ class BoundedProtocol(H11Protocol):
 
     def data_received(self, data: bytes) -> None:
         previous_request = self.cycle
+        self.flow.received_bytes += len(data)
         super().data_received(data)
+        discards_body = self._idle and self.conn.their_state is h11.SEND_BODY
+        if discards_body or self.conn.has_pipelined_requests:
+            self.flow.limit_receive_buffer()
         # A client that trickles a head or a body must not move to the end of the eviction order.
         if self.cycle is not previous_request or self.conn.has_pipelined_requests:
             self._update_table()
