@@ -12,7 +12,7 @@ worker:
   settings: {upload_concurrency: 24, fetch_concurrency: 10}
 
 ingress:
-  # Enough for about 200 prompts of 100,000 tokens on each replica.
+  # Enough for 300 to 500 prompts of 100,000 tokens on each replica.
   settings: {request_memory_bytes: 1536MiB, stored_response_bytes: 64GiB}
   resources:
     requests: {memory: 3Gi}

@@ -17,7 +17,7 @@ worker:
   disruptionBudget: 50%
 
 ingress:
-  # Enough for about 200 prompts of 100,000 tokens on each replica.
+  # Enough for 300 to 500 prompts of 100,000 tokens on each replica.
   settings: {request_memory_bytes: 1536MiB}
   resources:
     requests: {memory: 3Gi}

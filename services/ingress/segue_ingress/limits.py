@@ -1,6 +1,8 @@
 """Bounds on the memory and CPU time that requests may use (the service's README.md, "Limits").
 
 - Memory that a request keeps is counted in its `MemoryReservation`, against one `Budget` for the whole ingress.
+  Until its prompt is tokenized, a request reserves the worst case for each step. `Generation.settle_memory` then
+  replaces those estimates with a measurement (`measure_objects`).
 - Scratch memory is bounded by running large steps, such as parsing a body, one at a time. `offload` runs them on a
   single thread, which the code calls the prompt thread.
 - `PromptMeter` stops tokenizing as soon as a prompt is too long.
@@ -11,10 +13,12 @@ Tokenizers, templates, grammars and image decoders run in child processes, which
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import TypeVar
 
 from segue.supervision import run_to_completion
@@ -24,9 +28,9 @@ from segue_ingress.sharing import Budget, FairSemaphore
 T = TypeVar("T")
 
 BYTES_PER_TOKEN = 64  # A Python int, its list slot and its JSON text.
-# A prompt's ids take 4 bytes each, in four copies: the tokenized pieces, the joined prompt, the prompt with its answer,
-# and the request to the router.
-_BYTES_PER_PROMPT_TOKEN = 16
+_BYTES_PER_PROMPT_TOKEN = 8  # An id takes 4 bytes, in the tokenized pieces and again in the joined prompt.
+_OBJECT_OVERHEAD_BYTES = 48  # `__sizeof__` omits headers, padding and an instance's table of attributes.
+_NUMBER_PADDING_BYTES = 8
 PIPELINED_STEPS = 4
 """Large steps that are handed to the prompt thread, or to a tokenizer, at once. One at a time would leave it idle for
 several iterations of a busy event loop after each step. Another tenant's step waits for at most this many."""
@@ -141,6 +145,33 @@ class MemoryReservation:
     def release(self) -> None:
         """Give all reserved bytes back to the budget."""
         self.shrink_to(0)
+
+
+def measure_objects(*roots: object) -> int:
+    """Return the bytes of memory that these objects take, with all that they refer to. A shared object counts once.
+
+    Pass only data, such as a parsed body. A reference to a component of the ingress would count the whole process.
+    """
+    total = 0
+    seen: set[int] = set()
+    pending = list(roots)
+    while pending:
+        found = []
+        keys: set[object] = set()
+        for item in filterfalse(callable, pending):  # Classes and functions belong to no request.
+            if item is None:
+                continue
+            kind = type(item)
+            if kind is int or kind is float:  # A body can have a million numbers, which are too many for `seen`.
+                total += item.__sizeof__() + _NUMBER_PADDING_BYTES
+            elif id(item) not in seen:
+                seen.add(id(item))
+                found.append(item)
+                total += item.__sizeof__() + _OBJECT_OVERHEAD_BYTES
+                if isinstance(item, dict):
+                    keys.update(item)  # `get_referents` skips keys that are strings.
+        pending = [*gc.get_referents(*found), *keys]
+    return total
 
 
 @dataclass

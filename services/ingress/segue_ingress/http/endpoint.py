@@ -52,6 +52,7 @@ from segue_ingress.tenants import Tenant
 T = TypeVar("T")
 
 _INLINE_BODY_BYTES = 32 << 10  # Larger bodies are parsed off the event loop.
+_SCRATCH_COPIES = 2
 
 log = get_logger(__name__)
 
@@ -195,13 +196,16 @@ class Exchange:
             body, ignored = await self.offload_if_large(lambda: _parse_body(schema, raw, size))
         self.images = ignored.images
 
-        # Replace all that is reserved so far with the memory that the request keeps. Text counts as it was sent, and in
-        # its later copies, up to the rendered prompt (`size.kept`). Media, which can be most of an agent's request, is
+        # Replace all that is reserved so far with the most that the body takes until it is tokenized. Text counts as
+        # `size.kept`, and once more as the UTF-8 that the tokenizer is sent. Media, which can be most of a request, is
         # not copied: an image is kept once, and other media is dropped. `omitted_characters` includes the images.
         text_bytes = len(raw) - ignored.omitted_characters + size.kept(ignored.omitted_characters)
         image_bytes = sum(len(image.data) for image in self.images)
+        # A step on the prompt thread makes further copies. They must fit, but only one request has them at a time.
+        scratch_bytes = _SCRATCH_COPIES * size.joined(ignored.omitted_characters)
         self.memory.release()
-        self.memory.add(text_bytes + image_bytes)
+        self.memory.add(text_bytes + image_bytes + scratch_bytes)
+        self.memory.shrink_to(text_bytes + image_bytes)
 
         if ignored.header:
             self.response.headers[IGNORED_FIELDS_HEADER] = ignored.header

@@ -22,10 +22,12 @@ MAX_SCANNED_BYTES = 32 << 20
 _MAX_DIGITS = 100
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"0" * 9)
 _BYTES_PER_NODE = 256
-_TEXT_COPIES = 3  # parsed, joined from content parts, rendered by the chat template
 _LONG_STRING_BYTES = 8 << 10
 _OBJECT_START = re.compile(rb"(?:\xef\xbb\xbf)?\s*+\{")
 _WIDE_ESCAPE = re.compile(rb"\\u(?!00)")  # Some encoders write the "+" of base64 as an escape.
+# A character beyond U+FFFF, such as an emoji, is escaped as two surrogates, or begins with one of these bytes in UTF-8.
+_SURROGATE_ESCAPE = re.compile(rb"\\u[dD][89abAB]")
+_FOUR_BYTE_STARTS = range(0xF0, 0xF5)
 
 
 @dataclass(frozen=True)
@@ -34,7 +36,7 @@ class JsonSize:
 
     Attributes:
         text: The size of its strings as they were sent.
-        width: Python's bytes per character for a string that joins them all: 1, or 4 if any character may be wide.
+        width: Python's bytes per character for a string that joins them all: 1, 2 or 4.
         parsed_text: The size of its strings once they are parsed.
         structure: The size of its arrays, objects and numbers once they are parsed.
     """
@@ -48,12 +50,16 @@ class JsonSize:
     def parsed(self) -> int:
         return self.parsed_text + self.structure
 
-    def kept(self, omitted_characters: int = 0) -> int:
-        """Return the bytes that a request keeps, apart from token ids.
+    def joined(self, omitted_characters: int) -> int:
+        """Return the size of one string with all its text.
 
         `omitted_characters` is the length of the strings that never become prompt text, such as images in base64.
         """
-        return (self.text - omitted_characters) * self.width * _TEXT_COPIES + self.structure
+        return (self.text - omitted_characters) * self.width
+
+    def kept(self, omitted_characters: int = 0) -> int:
+        """Return the size of the parsed body, together with the messages that are joined from its parts."""
+        return self.parsed - omitted_characters + self.joined(omitted_characters)
 
 
 def measure_json(raw: bytes) -> JsonSize:
@@ -86,8 +92,8 @@ def measure_json(raw: bytes) -> JsonSize:
     text = len(raw) - len(structure)
     width = _width(unescaped)
     parsed_text = text
-    if width > 1:  # A wide string takes four bytes per character, of which `text` has counted one.
-        parsed_text += 3 * sum(len(string) for string in pieces[1::2] if _width(string) > 1)
+    if width > 1:  # `text` has counted one byte of each character.
+        parsed_text += sum(len(string) * (_width(string) - 1) for string in pieces[1::2])
     return JsonSize(
         text=text,
         width=width,
@@ -140,10 +146,12 @@ def _is_whole_string(raw: bytes, start: int, end: int) -> bool:
 
 def _width(text: bytes) -> int:
     """Return the most bytes per character that Python needs for this text. One emoji widens a whole string to four."""
-    if not text.isascii():
-        return 4
     has_wide_escape = text.find(b"\\") >= 0 and _WIDE_ESCAPE.search(text)  # `find` is the faster test.
-    return 4 if has_wide_escape else 1
+    if text.isascii() and not has_wide_escape:
+        return 1
+    if any(start in text for start in _FOUR_BYTE_STARTS) or _SURROGATE_ESCAPE.search(text):
+        return 4
+    return 2
 
 
 def _check_count(count: int, limit: int, kind: str) -> None:

@@ -1,6 +1,7 @@
-"""The entry point of inference, which every API's handler calls in two steps:
+"""The entry point of inference, which every API's handler calls in three steps:
 
     generation = await prepare(api, exchange, tenant, request)    # Check and tokenize the request.
+    await generation.settle_memory(body)                          # Reserve only the memory that it still holds.
     finished = await generation.run(response_id, on_event)        # Generate its choices, and report their events.
 
 `api` holds the ingress's components, and `exchange` is the HTTP request with its response writer and its memory.
@@ -45,7 +46,7 @@ from segue_ingress.inference.router_request import build_router_request
 from segue_ingress.inference.serving_details import serving_details
 from segue_ingress.inference.thinking import ThinkingBudget, plan_budget
 from segue_ingress.inference.tracing import inference_span, record_response
-from segue_ingress.limits import offload
+from segue_ingress.limits import BYTES_PER_TOKEN, measure_objects, offload
 from segue_ingress.metrics import RequestCounters, RequestMetrics
 from segue_ingress.tenants import Tenant
 from segue_ingress.tenants.quota import Allowance
@@ -57,6 +58,9 @@ from segue_ingress.upstream.router_client import SharedPrompt
 _REPORT_IDS_HEADER = "x-segue-token-ids"
 _BYTES_PER_CHOICE = 16 << 10  # Its task, route and output state.
 _REQUEST_COPIES = 6  # A choice's router request is kept, submitted and queued, and it is larger than on the wire.
+# A choice copies the prompt's ids for a submission, or later for its finished turn, and again to replace a lost image.
+_PROMPT_COPIES = 2
+_MIN_MEASURED_BYTES = 256 << 10  # Measuring a smaller request would free too little memory to be worth the CPU time.
 _BYTES_PER_LOGPROB = 512  # A `Logprob`, its JSON object and the encoded text.
 
 StartCallback = Callable[[int, Started], Awaitable[None]]
@@ -162,6 +166,36 @@ class Generation:
     def prompts(self) -> list[Prompt]:
         """The prompt of each choice."""
         return [choice.prompt for choice in self.choices]
+
+    async def settle_memory(self, *held: object) -> None:
+        """Free the rendered text, and replace all that the request has reserved with the memory that it still holds.
+
+        Call this before reserving memory for the response.
+
+        Args:
+            held: All data that the handler keeps beside this generation, such as the parsed body.
+
+        Raises:
+            ApiError: 413 or 429 if the request holds more than it has reserved and the rest is not free, 503 if the
+                model has no worker and too many requests are held.
+        """
+        for prompt in self.prompts:
+            if prompt.chat:
+                prompt.chat.drop_text()
+        memory = self.exchange.memory
+        if memory.size < _MIN_MEASURED_BYTES:
+            return
+
+        measure = partial(measure_objects, held, self.request, self.prompts, self.plan, self.images.parts)
+        size = await offload(measure, inline=memory.is_small)
+        for first_choice in self.choices[:: self.request.n]:
+            size += self.request.n * choice_bytes(first_choice.progress.request)
+            size += len(first_choice.reported_prompt_ids or ()) * BYTES_PER_TOKEN
+        if size > memory.size:
+            memory.add(size - memory.size)
+        else:
+            memory.shrink_to(size)
+        self.api.demand.check_capacity(self.tenant.id, self.model.name)  # Others may have begun to wait meanwhile.
 
     async def run(
         self,
@@ -388,7 +422,9 @@ class _ChoiceRun:
         tokens_before = len(choice.output.ids)
         now = time.monotonic()
         if tokens_before:
-            self.inter_token.observe((now - self.last_token_at) / len(tokens))
+            token_s = (now - self.last_token_at) / len(tokens)
+            for _ in tokens:  # One sample for a whole batch would give slow steps, which arrive alone, too much weight.
+                self.inter_token.observe(token_s)
         self.last_token_at = now
 
         if logprobs:
@@ -479,8 +515,8 @@ def choice_bytes(router_request: GenerationRequest) -> int:
     """Estimate the memory that one choice needs before its output, beyond the prompt that it shares."""
     prompt_tokens = router_request.output_start  # The output begins where the prompt ends.
     prompt_logprobs = prompt_tokens * router_request.sampling.prompt_logprobs
-    request_bytes = router_request.ByteSize() + prompt_tokens * TOKEN_BYTES
-    return _BYTES_PER_CHOICE + request_bytes * _REQUEST_COPIES + prompt_logprobs * _BYTES_PER_LOGPROB
+    request_bytes = router_request.ByteSize() * _REQUEST_COPIES + prompt_tokens * TOKEN_BYTES * _PROMPT_COPIES
+    return _BYTES_PER_CHOICE + request_bytes + prompt_logprobs * _BYTES_PER_LOGPROB
 
 
 def _count_cache_lookup(counters: RequestCounters, prompt: ChatPrompt) -> None:

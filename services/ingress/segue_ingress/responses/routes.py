@@ -12,6 +12,8 @@ from __future__ import annotations
 import re
 from functools import partial
 
+from pydantic_core import to_json
+
 from segue_ingress.errors import ApiError, abbreviate, bad_request
 from segue_ingress.http.endpoint import ErrorFormat, Exchange, JsonResponse
 from segue_ingress.http.routes import HttpRoute
@@ -31,6 +33,7 @@ from segue_ingress.responses.request_fields import INCLUDE_LOGPROBS, ResponsesBo
 from segue_ingress.responses.truncation import fit_context
 from segue_ingress.tenants import Tenant
 
+_RESPONSE_COPIES = 2  # A stream begins with two events that repeat the instructions and tools, and may stay unread.
 _VALID_PAGE_SIZE = re.compile(r"[1-9][0-9]?|100")
 _VALID_SEQUENCE_NUMBER = re.compile(r"-1|[0-9]{1,18}")
 
@@ -95,6 +98,10 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
         if body.stream:
             return await Reader.of(api, exchange, records, record)
         return JsonResponse(record.response)
+
+    echoed_bytes = await offload(lambda: len(to_json(response)), inline=exchange.memory.is_small)
+    await generation.settle_memory(body, history, fitted.tools, response)
+    exchange.memory.add(_RESPONSE_COPIES * echoed_bytes)
 
     builder = ResponseBuilder(response, style, generation.choices[0].output.logprobs)
     finished = await _generate(exchange, body, generation, builder)

@@ -39,7 +39,7 @@ from typing import NamedTuple
 
 from segue.token_ids import TokenIds
 from segue_ingress.conversation.messages import Conversation, Message, TurnTokens
-from segue_ingress.limits import PromptMeter, offload
+from segue_ingress.limits import PromptMeter, measure_objects, offload
 from segue_ingress.templates.control_tokens import MARK
 from segue_ingress.templates.images import REFERENCE, REFERENCE_START, images_of
 from segue_ingress.tokenizing.answers import match_reply, reply_digest
@@ -80,13 +80,15 @@ class OpenTurn:
     last_segment: tuple[bytes, int]
 
 
-@dataclass(frozen=True)
+@dataclass
 class ChatPrompt:
     """A conversation, its text after the chat template, and its token ids."""
 
     conversation: Conversation
     text: str
     """The rendered text. It may contain lone surrogates for escapes and images, so clients get `plain_text`."""
+    text_length: int
+    """The number of its characters, which outlasts `drop_text`."""
     ids: TokenIds
     spliced_tokens: int
     """The number of ids up to the end of the last answer for which the model's own ids were found."""
@@ -94,6 +96,10 @@ class ChatPrompt:
     """Covers the tokenizer and the text."""
     last_segment: tuple[bytes, int]
     """The digest of all text before the last segment, and the index of its first id. The answer continues it."""
+
+    def drop_text(self) -> None:
+        """Free the rendered text, which generating does not need."""
+        self.text = ""
 
     def plain_text(self, tokenizer: ModelTokenizer) -> str:
         """Return the text as valid Unicode, with the template's marker for each image."""
@@ -107,7 +113,7 @@ class ChatPrompt:
         begins_new_turn = conversation.add_generation_prompt and not conversation.continue_final_message
         if not begins_new_turn or not tokenizer.split_pattern:
             return None
-        return OpenTurn(self.digest, len(self.text), self.last_segment)
+        return OpenTurn(self.digest, self.text_length, self.last_segment)
 
 
 class _Rendered(NamedTuple):
@@ -156,13 +162,16 @@ async def build_chat_prompt(
     """
     # Reasoning is extracted in this process: on the event loop if the request holds little memory, or else on a thread.
     holds_little_memory = meter is None or meter.memory.is_small
-    conversation = await offload(partial(extract_reasoning, conversation, tokenizer), inline=holds_little_memory)
+    extract = partial(_extract_reasoning_and_measure, conversation, tokenizer)
+    conversation, copied_bytes = await offload(extract, inline=holds_little_memory)
+    if meter is not None:
+        meter.memory.add(copied_bytes)
 
     is_quick = _is_quick_to_render(conversation)
     # The stored ids are not needed for rendering, and would be slow to send to the child process.
     rendered = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=is_quick)
     segments = rendered.segments
-    if meter is not None and _may_need_more_memory(conversation, segments, is_quick=is_quick):
+    if meter is not None:
         meter.memory.add(sys.getsizeof(segments.text) + len(segments.prefix_digests) * _BYTES_PER_SEGMENT)
 
     # Place the closed turns. A turn from the cache is put back as a placed one, so later requests need not do this.
@@ -184,6 +193,7 @@ async def build_chat_prompt(
     return ChatPrompt(
         conversation=conversation,
         text=segments.text,
+        text_length=len(segments.text),
         ids=joined.ids,
         spliced_tokens=joined.spliced_tokens,
         digest=segments.prefix_digests[-1],
@@ -237,13 +247,11 @@ def close_turn(
     return tokens
 
 
-def _may_need_more_memory(conversation: Conversation, segments: Segments, *, is_quick: bool) -> bool:
-    """Return whether the rendered text may take more memory than the ingress set aside for the request's body."""
-    if _has_json(conversation):  # Templates may indent it.
-        return True
-    if MARK in segments.text or segments.images:  # One surrogate doubles the size of an ASCII string.
-        return True
-    return is_quick and len(segments.text) > _SMALL_RENDERED_CHARACTERS  # The template adds much text of its own.
+def _extract_reasoning_and_measure(conversation: Conversation, tokenizer: ModelTokenizer) -> tuple[Conversation, int]:
+    """Return the result of `extract_reasoning`, and the bytes of the messages that it has copied."""
+    extracted = extract_reasoning(conversation, tokenizer)
+    copies = [new for new, old in zip(extracted.messages, conversation.messages, strict=True) if new is not old]
+    return extracted, measure_objects(*copies)
 
 
 def _has_json(conversation: Conversation) -> bool:

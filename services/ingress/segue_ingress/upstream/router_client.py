@@ -484,6 +484,7 @@ class RouterClient:
         trace = message.submit.request.trace
         trace.traceparent, trace.tracestate = telemetry.inject()
         payload = message.SerializeToString()
+        del message, trace  # They hold a larger copy of the prompt, and all streams of a lost router may wait here.
 
         give_up_at = loop.time() + self.router_wait_s
         while True:

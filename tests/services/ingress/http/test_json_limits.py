@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import random
+import sys
 
 import pytest
 
@@ -27,7 +28,8 @@ def test_images_are_skipped_and_an_emoji_elsewhere_does_not_widen_them(encoder: 
 @pytest.mark.parametrize("ensure_ascii", [False, True])
 @pytest.mark.parametrize("text", [f"😀{IMAGE}", f"{IMAGE}ā", f'😀"{IMAGE}"', f'{IMAGE}"😀'], ids=range(4))
 def test_one_wide_character_widens_its_whole_string(text: str, ensure_ascii: bool) -> None:
-    assert measure_json(json.dumps({"a": text}, ensure_ascii=ensure_ascii).encode()).parsed_text > 4 * len(IMAGE)
+    size = measure_json(json.dumps({"a": text}, ensure_ascii=ensure_ascii).encode())
+    assert size.parsed_text == pytest.approx(sys.getsizeof(text), abs=100)
 
 
 @pytest.mark.parametrize("before", ['"a":', '"a" :', '"a"\n:', '"a":["b",', '"a":[["b"],', '"a":[{"b":"c"},'])

@@ -317,7 +317,7 @@ async def test_screenshots_fit_the_default_limits_and_hold_no_memory(harness: Ha
 
 @pytest.mark.slow
 async def test_text_cannot_pass_as_a_screenshot(harness: Harness) -> None:
-    body = {"messages": [USER, CALL[CHAT], result(CHAT, text("A" * (32 << 20)))]}
+    body = {"messages": [USER, CALL[CHAT], result(CHAT, text("😀"), text("A" * (32 << 20)))]}
     assert (await harness.http.post(CHAT, content=json.dumps(body))).status_code == 413
 
 

@@ -97,7 +97,7 @@ async def test_responses_leave_memory_for_large_interactive_requests(cluster: Cl
 
 async def test_a_response_that_a_takeover_might_not_fit_is_refused(cluster: Cluster) -> None:
     cluster.catalog.max_context = 200_000
-    api = await cluster.add_ingress(request_memory_bytes=12 << 20)
+    api = await cluster.add_ingress(request_memory_bytes=6 << 20)
     assert "without 'background'" in (await api.error(413, background=True, input=LONG_INPUT))["message"]
     await api.create(input=LONG_INPUT, store=False)
 
