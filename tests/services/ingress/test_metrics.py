@@ -1,4 +1,4 @@
-"""The label `model_name` names only the models that are served now."""
+"""The label `model_name` names only the models that are served now, and latencies are counted by token."""
 
 from __future__ import annotations
 
@@ -42,3 +42,9 @@ async def test_series_follow_the_served_models(folder: Path) -> None:
         await outlasting.aread()
         await until(lambda: harness.metric("requests_total", code="500") == 1, "the last request is counted")
         assert model_labels(harness) == {"m", ""}
+
+
+async def test_each_token_of_a_batch_has_an_inter_token_latency(folder: Path) -> None:
+    async with running(folder, generates([60] * 12, batch=4)) as harness:
+        assert (await harness.chat(max_tokens=12)).status_code == 200
+        assert harness.metric("inter_token_latency_seconds_count") == 8  # The first batch has the TTFT instead.
