@@ -143,11 +143,11 @@ async def test_crashed_services_restart_and_a_hangup_stops_them_gracefully(tmp_p
 
 @pytest.mark.slow
 async def test_second_cluster_is_refused_and_second_ctrl_c_skips_the_drain() -> None:
-    async with segue_up("--workers", "1") as up:
+    async with segue_up("--workers", "1", "--ingresses", "2") as up:
         port = (await up.wait_for_output(CURL_EXAMPLE))["port"]
         same_state = await run_command(UP, TIMEOUT_S)
         assert same_state.code == 1 and re.search(r"\.segue is in use.*--state", same_state.stderr)
-        same_port = await run_command([*UP, "--state", "other", "--port", port], TIMEOUT_S)
+        same_port = await run_command([*UP, "--state", "other", "--port", port, "--ingresses", "2"], TIMEOUT_S)
         assert same_port.code == 1 and re.search(f"port {port} is in use.*--port", same_port.stderr)
 
         os.kill(up.pids("worker")[0], signal.SIGSTOP)  # A frozen worker never finishes its drain.

@@ -170,10 +170,15 @@ class Child:
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, signum)
 
+    def request_stop(self) -> None:
+        """Send SIGTERM once, without waiting. The process is not restarted."""
+        if not self._stop_requested.is_set():
+            self._stop_requested.set()
+            self.kill(signal.SIGTERM)
+
     async def stop(self) -> None:
         """Send SIGTERM, then SIGKILL after `stop_timeout_s`, and wait for the exit."""
-        self._stop_requested.set()
-        self.kill(signal.SIGTERM)
+        self.request_stop()
         try:
             await self.wait_ended(self.spec.stop_timeout_s)
         except ChildFailedError:

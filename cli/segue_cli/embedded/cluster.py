@@ -19,7 +19,7 @@ import asyncio
 import os
 import urllib.request
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -47,7 +47,15 @@ from segue_cli.embedded.models import (
 )
 from segue_cli.embedded.placement import Gpu, Placement, place
 from segue_cli.embedded.polling import WaitTimeoutError, poll
-from segue_cli.embedded.ports import LOOPBACK, HostError, NoFreePortError, PortTakenError, port_is_free
+from segue_cli.embedded.ports import (
+    LOOPBACK,
+    HostError,
+    NoFreePortError,
+    PortTakenError,
+    free_ports,
+    lock_shared_port,
+    port_is_free,
+)
 from segue_cli.embedded.remote import RemoteServer
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from segue_cli.embedded.state import (
@@ -101,7 +109,8 @@ class ClusterSpec:
         state: Folder for all data that outlives the run.
         models: Hugging Face ids, S3 URLs, model folders, or `tiny`.
         workers: Number of workers per model.
-        ingresses: Number of ingresses. Only the first listens on `host` and `port`.
+        share_port: Whether all ingresses listen on `host` and `port`. Otherwise only the first does, and the others
+            get loopback ports, so that a test can choose among them.
         device: The workers' `device` setting: `auto`, `cpu` or `cuda`.
         gpus: The GPUs to divide among the workers. Without any, all workers share `device`.
         gpus_per_worker: The number of GPUs over which the engine splits a model.
@@ -125,6 +134,7 @@ class ClusterSpec:
     workers: int = 2
     routers: int = 1
     ingresses: int = 1
+    share_port: bool = False
     device: str = "auto"
     gpus: tuple[Gpu, ...] = ()
     gpus_per_worker: int = 1
@@ -141,6 +151,11 @@ class ClusterSpec:
     ingress_settings: Mapping[str, str] = field(default_factory=dict)
     restart: bool = True
     tls_dir: Path | None = None
+
+    @property
+    def total_workers(self) -> int:
+        """The number of workers of all models together."""
+        return len(_plan_workers(self))
 
     @property
     def workers_run_model(self) -> bool:
@@ -216,12 +231,14 @@ class Cluster:
 
         self._planned_workers = _plan_workers(spec)
         self.placements = {planned.name: planned.placement for planned in self._planned_workers}
-        # The size of each worker's RAM tier. A worker's own default assumes that it has its container to itself.
-        self._ram_bytes = int(_RAM_SHARE * host_memory_bytes() / max(1, len(self._planned_workers)))
+        self._ram_tier_size = ram_tier_size(len(self._planned_workers))
 
         self._catalog_address = ServiceAddress.allocate()
+        self.api_port = spec.port or free_ports(1)[0]
         self._ingress_addresses = [
-            ServiceAddress.allocate(spec.port, spec.host) if index == 0 else ServiceAddress.allocate()
+            ServiceAddress.allocate(self.api_port, spec.host)
+            if index == 0 or spec.share_port
+            else ServiceAddress.allocate()
             for index in range(spec.ingresses)
         ]
         self._router_addresses = [ServiceAddress.allocate() for _ in range(spec.routers)]
@@ -427,9 +444,7 @@ class Cluster:
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
             "chunk_dir_cap": os.environ.get("SEGUE_WORKER_CHUNK_DIR_CAP") or str(ssd_bytes),
-            # Unlike S3, MinIO charges nothing for a PUT, so even the shortest tail is worth storing.
-            "min_tail_prefill_ms": os.environ.get("SEGUE_WORKER_MIN_TAIL_PREFILL_MS") or "0",
-            "ram_bytes": os.environ.get("SEGUE_WORKER_RAM_BYTES") or str(self._ram_bytes),
+            "ram_bytes": self._ram_tier_size,
             **self.s3_server.service_settings,
             **self._model_settings[planned.model],
         }
@@ -475,6 +490,7 @@ class Cluster:
             "routers": ",".join(self.router_targets),
             "catalog": self.catalog_target,
             "tenant_secret": self.tenant_secret,
+            "reuse_port": str(self.spec.share_port),
             **self.spec.ingress_settings,
         }
         for index, address in enumerate(self._ingress_addresses):
@@ -547,6 +563,12 @@ def host_memory_bytes() -> int:
     return machine.memory_below_limit() or machine.physical_memory()
 
 
+def ram_tier_size(workers: int) -> str:
+    """Return the `ram_bytes` of each worker. A worker's own default assumes that it has its container to itself."""
+    default = int(_RAM_SHARE * host_memory_bytes() / max(1, workers))
+    return os.environ.get("SEGUE_WORKER_RAM_BYTES") or str(default)
+
+
 @asynccontextmanager
 async def run_cluster(
     spec: ClusterSpec, sink: Sink | None = None, progress: Progress | None = None
@@ -566,8 +588,13 @@ async def run_cluster(
             raise PortTakenError(spec.port)
         async with Supervisor(sink) as supervisor:
             cluster = Cluster(spec, supervisor, progress or (lambda _step, _fraction: None))
-            await supervisor.run_first_start(cluster.start())
-            yield cluster
+            with lock_shared_port(cluster.api_port) if spec.share_port else nullcontext():
+                await supervisor.run_first_start(cluster.start())
+                yield cluster
+
+            # The supervisor stops one process at a time, so an ingress would take new requests while another drains.
+            for ingress in cluster.ingresses:
+                ingress.request_stop()
 
 
 async def _read_context_lengths(cluster: Cluster, router_target: str) -> dict[str, int]:

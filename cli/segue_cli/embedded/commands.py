@@ -258,6 +258,10 @@ def _worker_settings_for_up(engine: _EngineChoice, chat_template_date: datetime 
 def up(
     model: Models = None,
     workers: Workers = None,
+    ingresses: Annotated[
+        int, typer.Option(min=1, max=64, metavar="N", help="Ingresses, which share the API's port; at most 64.")
+    ] = 1,
+    routers: Annotated[int, typer.Option(min=1, max=64, metavar="N", help="Routers, at most 64.")] = 1,
     engine: Annotated[
         Literal["native", "vllm", "remote"],
         typer.Option(help="The built-in PyTorch engine, vLLM for GPUs and large models, or running vLLM servers."),
@@ -334,6 +338,7 @@ def up(
     require_extra(*extras, needed_by="`segue up`")
     from segue_cli import up as up_command
     from segue_cli.embedded.cluster import ClusterSpec
+    from segue_cli.embedded.limits import fit_to_machine
 
     given_models = model or []  # `--model` may be repeated.
     _refuse_listen_variables()
@@ -342,7 +347,7 @@ def up(
     settings = _worker_settings_for_up(chosen_engine, chat_template_date)
 
     ingress_settings = {"keys_file": str(keys.absolute())} if keys else {}
-    # There is only one router, so streams must outlast its restart.
+    # There may be only one router, so streams must outlast its restart.
     ingress_settings["router_wait_s"] = os.environ.get("SEGUE_INGRESS_ROUTER_WAIT_S") or "30"
 
     devices = _choose_devices(chosen_engine.name, device, settings)
@@ -351,6 +356,9 @@ def up(
         state=state.absolute(),
         models=models,
         workers=workers or _default_workers(chosen_engine.name, devices, len(models)),
+        routers=routers,
+        ingresses=ingresses,
+        share_port=ingresses > 1,
         device=devices.device,
         gpus=devices.gpus,
         gpus_per_worker=devices.gpus_per_worker,
@@ -370,7 +378,7 @@ def up(
         otlp_endpoint=otlp,
         ingress_settings=ingress_settings,
     )
-    raise typer.Exit(up_command.run(spec, fresh=fresh, verbose=verbose, public=host is not None))
+    raise typer.Exit(up_command.run(fit_to_machine(spec), fresh=fresh, verbose=verbose, public=host is not None))
 
 
 def demo(

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 _DIVIDED_GPU_FRACTION = 0.8
 """Fraction of a GPU's memory that several workers split equally. The rest is for their CUDA contexts."""
-_HOST_BYTES_PER_GPU = 6 << 30
+HOST_BYTES_PER_GPU = 6 << 30
 """Estimated host memory of the processes that drive one GPU."""
 
 
@@ -81,5 +81,5 @@ def place(workers: int, gpus: Sequence[Gpu], gpus_per_worker: int = 1) -> list[P
 
 def workers_to_fill(num_gpus: int, gpus_per_worker: int, num_models: int, host_memory_bytes: int) -> int:
     """Return the most workers per model for which each has its own GPUs and enough host memory. It may be 0."""
-    usable_gpus = min(num_gpus, host_memory_bytes // _HOST_BYTES_PER_GPU)
+    usable_gpus = min(num_gpus, host_memory_bytes // HOST_BYTES_PER_GPU)
     return usable_gpus // (gpus_per_worker * num_models)

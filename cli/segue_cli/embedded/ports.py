@@ -12,7 +12,8 @@ import errno
 import os
 import random
 import socket
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 LOOPBACK = "127.0.0.1"
 
@@ -113,6 +114,24 @@ def port_is_free(port: int, host: str = LOOPBACK) -> bool:
             "or 0.0.0.0 for all. A cloud machine's public address is usually not among them"
         ) from None
     return True
+
+
+@contextmanager
+def lock_shared_port(port: int) -> Iterator[None]:
+    """Keep the ingresses of other clusters from sharing this port, for the duration of the context.
+
+    `port_is_free` cannot see a cluster that is still downloading its model, and SO_REUSEPORT would later let both
+    clusters listen. The lock is an abstract Unix socket, which the kernel releases even after kill -9.
+
+    Raises:
+        PortTakenError: If another cluster holds the lock.
+    """
+    with socket.socket(socket.AF_UNIX) as lock:
+        try:
+            lock.bind(f"\0segue-port-{port}")
+        except OSError:
+            raise PortTakenError(port) from None
+        yield
 
 
 def join_address(host: str, port: int) -> str:

@@ -17,11 +17,21 @@ from segue_cli.embedded.cluster import Cluster, ClusterSpec
 from segue_cli.embedded.placement import Placement
 from segue_cli.embedded.ports import join_address
 
+# A GPU keeps up to 0.2 cores of an ingress and 0.1 of a router busy, and each process should stay near half a core
+# (docs/sizing.md, "Ingresses and routers").
+_GPUS_PER_INGRESS = 2
+_GPUS_PER_ROUTER = 4
+
 
 def compose(cluster: Cluster, dashboard_link: str, log_folder: Path, api_key: str | None, *, public: bool) -> str:
     """Return the whole message. It shows `api_key` if there is one, and explains remote access if `public` is set."""
     summary = _summary(cluster, dashboard_link, log_folder, api_key)
-    notes = [_context_note(cluster), _engine_note(cluster.spec), _network_note(cluster) if public else ""]
+    notes = [
+        _context_note(cluster),
+        _engine_note(cluster.spec),
+        _replicas_note(cluster),
+        _network_note(cluster) if public else "",
+    ]
     return "\n".join([summary, *filter(None, notes)])
 
 
@@ -33,7 +43,7 @@ def _summary(cluster: Cluster, dashboard_link: str, log_folder: Path, api_key: s
     rows |= {
         "dashboard": dashboard_link,
         "model": ", ".join(cluster.model_folders),
-        "router": f"{cluster.router_target} (gRPC)",
+        "router": f"{', '.join(cluster.router_targets)} (gRPC)",
         "catalog": f"{cluster.catalog_target} (gRPC)",
         **_describe_workers(cluster),
         "logs": short_path(log_folder),
@@ -110,6 +120,25 @@ def _engine_note(spec: ClusterSpec) -> str:
     if each_model_has_one_server:
         return "An answer survives the loss of its server only if a second --engine-url serves the same model.\n"
     return "To see a failover, ask for a long answer, and kill the vLLM server of the worker that is answering.\n"
+
+
+def _replicas_note(cluster: Cluster) -> str:
+    """Explain the tenants' limits if there are several ingresses, or else suggest several for many GPUs."""
+    spec = cluster.spec
+    if spec.ingresses > 1:
+        return (
+            f"{spec.ingresses} ingresses share the API's port. A tenant's rate and concurrency limits apply per "
+            f"ingress,\nso a tenant with many connections can use up to {spec.ingresses} times as much.\n"
+        )
+    gpus = len({gpu for placement in cluster.placements.values() for gpu in placement.gpus})
+    ingresses = gpus // _GPUS_PER_INGRESS
+    if ingresses <= 1:
+        return ""
+    routers = max(spec.routers, gpus // _GPUS_PER_ROUTER)
+    return (
+        f"An ingress or a router uses about one core, which may not keep {gpus} GPUs busy.\n"
+        f"For heavy traffic, add `--ingresses {ingresses} --routers {routers}`.\n"
+    )
 
 
 def _network_note(cluster: Cluster) -> str:

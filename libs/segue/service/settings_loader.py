@@ -74,15 +74,29 @@ def load(settings_type: type[S], argv: Sequence[str], environ: Mapping[str, str]
         SystemExit: After printing `--help`.
     """
     flags, config_file = _read_flags(settings_type, argv)
-    config_file = config_file or environ.get("SEGUE_CONFIG")
-    inputs = _read_file(settings_type, Path(config_file)) if config_file else {}
-    inputs |= _read_environment(settings_type, environ)
-    inputs |= flags
+    inputs = _read_file_and_environment(settings_type, environ, config_file) | flags
     try:
         return settings_type(**{name: given.value for name, given in inputs.items()})
     except ValidationError as error:
         problems = [_format_problem(settings_type, problem, inputs) for problem in error.errors()]
         raise SettingsError(settings_type.service, problems) from None
+
+
+def given_values(settings_type: type[ServiceSettings], environ: Mapping[str, str]) -> dict[str, Any]:
+    """Return the unvalidated values that a process would take from these variables and their config file, by name.
+
+    Raises:
+        SettingsError: If a setting is unknown, or the file cannot be read.
+    """
+    return {name: given.value for name, given in _read_file_and_environment(settings_type, environ).items()}
+
+
+def _read_file_and_environment(
+    settings_type: type[ServiceSettings], environ: Mapping[str, str], config_file: str | None = None
+) -> dict[str, _Input]:
+    config_file = config_file or environ.get("SEGUE_CONFIG")
+    inputs = _read_file(settings_type, Path(config_file)) if config_file else {}
+    return inputs | _read_environment(settings_type, environ)
 
 
 def _help_text(settings_type: type[ServiceSettings], name: str) -> str:

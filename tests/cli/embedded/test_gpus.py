@@ -24,6 +24,8 @@ from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.cluster import Cluster, ClusterSpec
 from segue_cli.embedded.prerequisites import compiler_problem, driver_problem
 from segue_cli.embedded.vllm import gpus_per_worker, worker_arguments
+from segue_ingress.settings import IngressSettings
+from segue_router.settings import RouterSettings
 from segue_worker.engines.vllm.host.protocol import VLLM_VERSION
 from segue_worker.settings import WorkerSettings
 from tests.support.gpu_machine import BROKEN_DRIVER, write_nvidia_smi, write_script, write_torch
@@ -155,6 +157,67 @@ def test_the_default_number_of_workers_fits_the_hosts_memory(machine: Machine, m
     machine.add_gpus(8)
     monkeypatch.setattr("segue_cli.embedded.cluster.host_memory_bytes", lambda: 20 << 30)
     assert machine.spec(VLLM).workers == 3  # Each GPU's processes need 6 GiB.
+
+
+async def front_end_settings(spec: ClusterSpec) -> tuple[list[IngressSettings], list[RouterSettings]]:
+    """Return the settings that the ingresses and the routers would load."""
+    supervisor = Mock(spawn=Mock(return_value=AsyncMock()))
+    spec.state.mkdir(exist_ok=True)
+    await start_without_processes(spec, supervisor)
+    children = [call.args[0] for call in supervisor.spawn.call_args_list]
+    ingresses = [load(IngressSettings, [], child.environment()) for child in children if "ingress" in child.name]
+    routers = [load(RouterSettings, [], child.environment()) for child in children if "router" in child.name]
+    return ingresses, routers
+
+
+@pytest.mark.parametrize(
+    ("host_gib", "ram_tier", "requests"),
+    [(512, "", 16_384), (64, "", 4_403), (48, "", 1_024), (512, "57GiB", 3_584)],
+)
+async def test_the_limits_follow_the_gpus_within_the_memory_that_the_workers_leave(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, host_gib: int, ram_tier: str, requests: int
+) -> None:
+    machine.add_gpus(8)
+    monkeypatch.setattr("segue_cli.embedded.cluster.host_memory_bytes", lambda: host_gib << 30)
+    monkeypatch.setenv("SEGUE_WORKER_RAM_BYTES", ram_tier)
+    (ingress,), (router,) = await front_end_settings(machine.spec(VLLM))
+    assert ingress.max_requests == router.max_queue_size == requests
+    assert ingress.request_memory_bytes == requests * (512 << 10)
+    assert not ingress.reuse_port
+
+
+async def test_the_users_own_request_limits_apply(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    machine.add_gpus(8)
+    (machine.folder / "segue.toml").write_text("[router]\nmax_queue_size = 7\n")
+    monkeypatch.setenv("SEGUE_CONFIG", "segue.toml")
+    monkeypatch.setenv("SEGUE_INGRESS_MAX_REQUESTS", "5")
+    (ingress,), (router,) = await front_end_settings(machine.spec(VLLM))
+    assert (ingress.max_requests, router.max_queue_size) == (5, 7)
+    assert ingress.request_memory_bytes == 8 << 30
+
+
+async def test_several_ingresses_share_the_port_and_divide_the_limits(machine: Machine) -> None:
+    machine.add_gpus(8)
+    ingresses, routers = await front_end_settings(machine.spec(f"{VLLM} --ingresses 4 --routers 2 --port 0"))
+    assert [ingress.request_memory_bytes for ingress in ingresses] == [2 << 30] * 4
+    assert [router.max_queue_size for router in routers] == [8_192] * 2
+    for ingress in ingresses:
+        assert ingress.reuse_port and ingress.listen == ingresses[0].listen
+        assert ingress.routers == tuple(router.listen for router in routers)
+
+
+@pytest.mark.parametrize(
+    ("flags", "suggests", "explains_limits"),
+    [("", True, False), ("--workers 2", False, False), ("--ingresses 2", False, True)],
+)
+async def test_the_start_suggests_ingresses_for_many_gpus_and_explains_their_limits(
+    machine: Machine, flags: str, suggests: bool, explains_limits: bool
+) -> None:
+    machine.add_gpus(8)
+    cluster = await start(machine.spec(f"{VLLM} {flags}"))
+    message = ready_message.compose(cluster, "link", machine.folder, api_key=None, public=False)
+    assert ("--ingresses" in message) == ("--ingresses 4 --routers 2" in message) == suggests
+    assert ("limits apply per ingress" in message) == explains_limits
 
 
 @pytest.mark.parametrize(
