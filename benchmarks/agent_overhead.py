@@ -5,7 +5,7 @@ their KV cache as under `segue up`. One `vllm serve` runs a tiny model at its ow
 server is comparable. All get the same requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
 
 - `short` sends 10 new prompts of 200 tokens per second, and asks for one token.
-- `chat` sends 24 new prompts of 1,000 tokens per second, and asks for 50. That keeps both workers busy.
+- `chat` sends 28 new prompts of 1,000 tokens per second, and asks for 50. A worker then has about 16 streams.
 - `step` resends a history of about 95,000 tokens with 16 tools and 140 tool calls. It adds the last answer and a tool
   result of about 400 tokens, and asks for 16 tokens.
 - `rewritten_step` does the same, but sends the last answer back in another form.
@@ -87,9 +87,9 @@ MAX_CONTEXT = 131_072
 
 ARRIVALS = {
     "short": Arrivals(per_s=10, prompt_words=170, output_tokens=1),
-    "chat": Arrivals(per_s=24, prompt_words=880, output_tokens=50),
+    "chat": Arrivals(per_s=28, prompt_words=880, output_tokens=50),
 }
-ARRIVALS_S = 10.0
+ARRIVALS_S = 8.0
 
 # The cases with an agent's steps.
 TOOLS = 16

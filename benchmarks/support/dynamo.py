@@ -50,7 +50,8 @@ async def run_dynamo(
     """
     address = ServiceAddress.allocate().target
     profile = _write_profile(state, step_ms, prefill_ms)
-    environment = _environment(state)
+    # With its default size, the cache of tokenized prefixes sometimes misses a long history.
+    environment = _environment(state) | {"DYN_TOKENIZER_CACHE_BYTES": str(1 << 30)}
     mocker = (
         *(_PYTHON, "-P", "-m", "dynamo.mocker", *_PLANES, "--model-path", str(model), "--model-name", "echo"),
         *("--num-workers", str(workers), "--max-num-seqs", str(lanes), "--max-model-len", str(max_context)),
