@@ -122,11 +122,13 @@ async def test_eight_gpus_admit_as_many_requests_as_they_have_lanes(
     async with run_cluster(spec) as cluster:
         with ExitStack() as connections:
             gate.hold_at(0)
-            streams = await open_streams(cluster, lanes, connections)
-            async for _ in poll(f"the workers hold {lanes} requests", timeout_s=400):
-                statuses = [await describe(worker.target) for worker in cluster.workers.values()]
-                if sum(len(status.assignments) for status in statuses) == lanes:
-                    break
+            streams = []
+            for _ in range(GPUS):  # A single burst could overflow the queue of a slow router.
+                streams += await open_streams(cluster, LANES, connections)
+                async for _ in poll(f"the workers hold {len(streams)} requests", interval_s=0.2):
+                    statuses = [await describe(worker.target) for worker in cluster.workers.values()]
+                    if sum(len(status.assignments) for status in statuses) == len(streams):
+                        break
             gate.open()
             assert await count_finished(streams) == lanes
 

@@ -3,6 +3,9 @@
 The services' own defaults suit one pod among many. On one machine, they would cap eight GPUs at 128 requests each.
 This module only ever raises a default, and leaves alone any setting that the user has given.
 
+The router's `max_queue_size` keeps its default. It does not count running requests, and a longer queue would slow down
+a router that is already behind.
+
 With eight GPUs and one ingress, in GiB:
 
     host   processes   RAM tiers   spare   request_memory_bytes      max_requests
@@ -25,7 +28,6 @@ from segue_cli.embedded import cluster
 from segue_cli.embedded.cluster import ClusterSpec
 from segue_cli.embedded.placement import HOST_BYTES_PER_GPU
 from segue_ingress.settings import IngressSettings
-from segue_router.settings import RouterSettings
 from segue_worker.settings import WorkerSettings
 
 _LANES_PER_DEVICE = 1_024
@@ -43,15 +45,11 @@ _PROCESS_BYTES = 1 << 30
 def fit_to_machine(spec: ClusterSpec) -> ClusterSpec:
     """Return `spec` with limits that let requests fill all workers, as far as the memory allows."""
     try:
-        requests = _max_requests(spec)
-        per_ingress = requests // spec.ingresses
+        per_ingress = _max_requests(spec) // spec.ingresses
         ingress_limits = {"max_requests": per_ingress, "request_memory_bytes": per_ingress * _BYTES_PER_REQUEST}
-        # A burst waits in the router even if lanes are free, because a worker gets only a few offers at a time.
-        router_limits = {"max_queue_size": requests // spec.routers}
         return replace(
             spec,
             ingress_settings={**_raise_defaults(IngressSettings, ingress_limits), **spec.ingress_settings},
-            router_settings={**_raise_defaults(RouterSettings, router_limits), **spec.router_settings},
             worker_settings={**_raise_defaults(WorkerSettings, _worker_limits(spec)), **spec.worker_settings},
         )
     except ValueError:  # One of the user's settings is invalid. Its service reports that, with the remedy.

@@ -180,27 +180,27 @@ async def test_the_limits_follow_the_gpus_within_the_memory_that_the_workers_lea
     machine.add_gpus(8)
     monkeypatch.setattr("segue_cli.embedded.cluster.host_memory_bytes", lambda: host_gib << 30)
     monkeypatch.setenv("SEGUE_WORKER_RAM_BYTES", ram_tier)
-    (ingress,), (router,) = await front_end_settings(machine.spec(VLLM))
-    assert ingress.max_requests == router.max_queue_size == requests
+    (ingress,), _ = await front_end_settings(machine.spec(VLLM))
+    assert ingress.max_requests == requests
     assert ingress.request_memory_bytes == requests * (512 << 10)
     assert not ingress.reuse_port
 
 
 async def test_the_users_own_request_limits_apply(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     machine.add_gpus(8)
-    (machine.folder / "segue.toml").write_text("[router]\nmax_queue_size = 7\n")
+    (machine.folder / "segue.toml").write_text("[ingress]\nrequest_memory_bytes = '7GiB'\n")
     monkeypatch.setenv("SEGUE_CONFIG", "segue.toml")
     monkeypatch.setenv("SEGUE_INGRESS_MAX_REQUESTS", "5")
-    (ingress,), (router,) = await front_end_settings(machine.spec(VLLM))
-    assert (ingress.max_requests, router.max_queue_size) == (5, 7)
-    assert ingress.request_memory_bytes == 8 << 30
+    (ingress,), _ = await front_end_settings(machine.spec(VLLM))
+    assert ingress.max_requests == 5
+    assert ingress.request_memory_bytes == 7 << 30
 
 
 async def test_several_ingresses_share_the_port_and_divide_the_limits(machine: Machine) -> None:
     machine.add_gpus(8)
     ingresses, routers = await front_end_settings(machine.spec(f"{VLLM} --ingresses 4 --routers 2 --port 0"))
     assert [ingress.request_memory_bytes for ingress in ingresses] == [2 << 30] * 4
-    assert [router.max_queue_size for router in routers] == [8_192] * 2
+    assert len(routers) == 2
     for ingress in ingresses:
         assert ingress.reuse_port and ingress.listen == ingresses[0].listen
         assert ingress.routers == tuple(router.listen for router in routers)
