@@ -1,7 +1,7 @@
 """Bounds on the memory and CPU time that requests may use (the service's README.md, "Limits").
 
 - Memory that a request keeps is counted in its `MemoryReservation`, against one `Budget` for the whole ingress.
-  Until its prompt is tokenized, a request reserves the worst case for each step. `Generation.settle_memory` then
+  Until its prompt is tokenized, a request reserves the worst case for each step. `Generation.measure_memory` then
   replaces those estimates with a measurement (`measure_objects`).
 - Scratch memory is bounded by running large steps, such as parsing a body, one at a time. `offload` runs them on a
   single thread, which the code calls the prompt thread.

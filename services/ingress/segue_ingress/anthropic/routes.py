@@ -42,7 +42,7 @@ async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | 
     images = await take_images(api, exchange, tenant, body.model)
     request = await exchange.offload_if_large(partial(_to_request, body))
     generation = await prepare(api, exchange, tenant, request, images)
-    await generation.settle_memory(body)
+    await generation.measure_memory(body)
     reply = Reply(exchange.request_id.replace("req-", "msg_"), body)
 
     def on_event(_choice: int, event: Event) -> None:

@@ -10,6 +10,7 @@ it uploads its body (`endpoint.Exchange`). To evict a connection is to close it 
 - There are too many connections. One without a slot goes first, and then one whose client is behind with reading.
 - Too many connections without a slot hold unread output or pipelined requests.
 - The client has been behind with reading (uvicorn's `write_paused`) for `_STALL_TIMEOUT_S`.
+- The client has filled a large receive buffer with pipelined requests.
 - The connection has been idle for the keep-alive timeout.
 
 A client can upload one receive buffer per round trip. The kernel grows that buffer to suit the link, up to megabytes,
@@ -20,8 +21,10 @@ that pipelines requests, or that sends more than a few small requests without a 
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import socket
 import struct
+import termios
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
@@ -38,6 +41,7 @@ _STALL_TIMEOUT_S = 30.0
 _WRITE_BUFFER_BYTES = 16 << 10  # With more unsent output than this, the client counts as behind with reading.
 _MAX_BUFFERING_CONNECTIONS = 128  # Without a request slot. Each can hold about 0.5 MiB, most of it in the kernel.
 _LIMITED_RECEIVE_BUFFER_BYTES = 64 << 10
+_MAX_UNREAD_BYTES = 256 << 10  # More than this fits only into a receive buffer that has grown.
 _MAX_BYTES_WITHOUT_KEY = 8 << 10  # Enough for a health check or a CORS preflight, and too little to grow the buffer.
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER, enabled with a timeout of 0 s, makes a close send a reset.
 _MAX_HEADERS = 128
@@ -136,7 +140,7 @@ class Connection(FlowControl):
         return uploading and not parser.keep_alive
 
     def limit_receive_buffer(self) -> None:
-        """Fix the kernel's receive buffer at a small size, if the client has no claim to a large one.
+        """Fix the kernel's receive buffer at a small size, if the client pipelines or has sent much without a key.
 
         Do not call this between a request's arrival and its authentication, when a valid key is not known yet.
         """
@@ -145,6 +149,10 @@ class Connection(FlowControl):
             tcp_socket = self._transport.get_extra_info("socket")
             with suppress(OSError):  # Some kernels refuse this after the client has reset the connection.
                 tcp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _LIMITED_RECEIVE_BUFFER_BYTES)
+                # A smaller buffer keeps the bytes that it already has, for as long as the current response takes.
+                (unread_bytes,) = struct.unpack("i", fcntl.ioctl(tcp_socket.fileno(), termios.FIONREAD, bytes(4)))
+                if self._parser.has_pipelined_requests and unread_bytes > _MAX_UNREAD_BYTES:
+                    asyncio.get_running_loop().call_soon(self.evict)  # uvicorn may be in the middle of a write.
 
     def resume_reading(self) -> None:
         self.limit_receive_buffer()  # A handler authenticates before it reads or responds, which leads here.

@@ -1,7 +1,7 @@
 """The entry point of inference, which every API's handler calls in three steps:
 
     generation = await prepare(api, exchange, tenant, request)    # Check and tokenize the request.
-    await generation.settle_memory(body)                          # Reserve only the memory that it still holds.
+    await generation.measure_memory(body)                         # Reserve only the memory that it still holds.
     finished = await generation.run(response_id, on_event)        # Generate its choices, and report their events.
 
 `api` holds the ingress's components, and `exchange` is the HTTP request with its response writer and its memory.
@@ -167,17 +167,17 @@ class Generation:
         """The prompt of each choice."""
         return [choice.prompt for choice in self.choices]
 
-    async def settle_memory(self, *held: object) -> None:
+    async def measure_memory(self, *kept: object) -> None:
         """Free the rendered text, and replace all that the request has reserved with the memory that it still holds.
 
         Call this before reserving memory for the response.
 
         Args:
-            held: All data that the handler keeps beside this generation, such as the parsed body.
+            kept: All data that the handler keeps beside this generation, such as the parsed body.
 
         Raises:
             ApiError: 413 or 429 if the request holds more than it has reserved and the rest is not free, 503 if the
-                model has no worker and too many requests are held.
+                model has no worker and too many requests wait for one.
         """
         for prompt in self.prompts:
             if prompt.chat:
@@ -186,7 +186,7 @@ class Generation:
         if memory.size < _MIN_MEASURED_BYTES:
             return
 
-        measure = partial(measure_objects, held, self.request, self.prompts, self.plan, self.images.parts)
+        measure = partial(measure_objects, kept, self.request, self.prompts, self.plan, self.images.parts)
         size = await offload(measure, inline=memory.is_small)
         for first_choice in self.choices[:: self.request.n]:
             size += self.request.n * choice_bytes(first_choice.progress.request)

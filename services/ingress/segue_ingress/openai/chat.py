@@ -43,7 +43,7 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
     request = await exchange.offload_if_large(body.to_request)
     generation = await prepare(api, exchange, tenant, request, images)
     if not body.return_prompt_text:  # That option needs the rendered text, and memory for copies of it.
-        await generation.settle_memory(body)
+        await generation.measure_memory(body)
 
     chat_format = _ChatFormat(body)
     prompt_fields = _prompt_fields(body, generation)

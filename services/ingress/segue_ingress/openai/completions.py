@@ -107,7 +107,7 @@ async def create_completion(api: ApiContext, exchange: Exchange) -> JsonResponse
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.read_json(CompletionBody)
     generation = await prepare(api, exchange, tenant, body.to_request())
-    await generation.settle_memory(body)
+    await generation.measure_memory(body)
     header = response_header(exchange, generation, "cmpl", "text_completion")
     text_format = _CompletionFormat(body, generation, await _echoes(body, generation, exchange.memory))
     if body.stream:

@@ -100,7 +100,7 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
         return JsonResponse(record.response)
 
     echoed_bytes = await offload(lambda: len(to_json(response)), inline=exchange.memory.is_small)
-    await generation.settle_memory(body, history, fitted.tools, response)
+    await generation.measure_memory(body, history, fitted.tools, response)
     exchange.memory.add(_RESPONSE_COPIES * echoed_bytes)
 
     builder = ResponseBuilder(response, style, generation.choices[0].output.logprobs)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
 import shutil
 import socket
 import sys
@@ -52,6 +53,19 @@ async def test_a_client_that_has_no_key_or_pipelines_gets_a_small_buffer(folder:
         await read_until(client, b"HTTP/1.1")
         await asyncio.get_running_loop().sock_sendall(client, rest)
         await until(lambda: is_limited(tenants, client), "buffer limited")
+
+
+async def test_a_client_that_fills_its_buffer_with_pipelined_requests_is_evicted(folder: Path, monkeypatch) -> None:
+    monkeypatch.setattr(connection, "_MAX_UNREAD_BYTES", 1_000)
+    async with two_tenants(folder, SCRIPT) as tenants:
+        client = await tenants.connect(UPLOAD)
+        await read_until(client, b"200 OK")
+        accepted = server_side(tenants, client)
+        client.send(HEALTH * 100)  # These stay in the kernel, because the event loop does not run meanwhile.
+        assert select.select([accepted.transport.get_extra_info("socket").fileno()], [], [], 60)[0]
+        accepted.data_received(HEALTH * 2)
+        await asyncio.sleep(0)
+        assert accepted.flow.lost
 
 
 async def test_health_checks_without_a_key_do_not_limit_a_tenants_connection(folder: Path) -> None:
