@@ -1,6 +1,6 @@
-"""Run a worker that batches tokens from two streams on: `python -m tests.chaos.batching -m segue_worker`.
+"""Run a worker that batches tokens even with two streams: `python -m tests.chaos.batching -m segue_worker`.
 
-Only the greedy tenant fills a worker's lanes, so with the real threshold few faults would meet a held token. A client
+Only the greedy tenant fills a worker's lanes, so with the real threshold few faults would lose a held token. A client
 cannot tell a batch from tokens that queued on their way, so this worker prints `BATCHED` at each attempt's first batch.
 """
 
@@ -13,6 +13,7 @@ from tests.support.wrapping import log_calls, replace_attribute, run_wrapped_mod
 
 BATCHED = "chaos: an attempt has sent its first batch of tokens"
 _BUSY_STREAMS = 2
+_MAX_HOLD_S = 0.25  # A step on a slow CPU may take longer than the real limit.
 
 if __name__ == "__main__":
     from segue.protocol.messages import TokenRun
@@ -29,5 +30,6 @@ if __name__ == "__main__":
         return True
 
     replace_attribute(token_batcher, "BUSY_STREAMS", _BUSY_STREAMS)
+    replace_attribute(token_batcher, "_MAX_HOLD_S", _MAX_HOLD_S)
     log_calls(TunnelSink, "send", BATCHED, is_first_batch)
     run_wrapped_module()

@@ -103,3 +103,31 @@ async def test_a_conversation_is_neither_looked_up_nor_stored_until_it_has_grown
         await client.complete(conversation, 1)
         await admin.wait_until_durable(conversation)
         assert (await read_counts(http, [worker]))["prefilled_tokens"] == len(conversation)
+
+
+@pytest.mark.slow
+async def test_a_drain_hands_over_a_short_stream_without_storing_it(tmp_path: Path) -> None:
+    # With this limit, the stream stays short however long the handover takes.
+    spec = gpu_speed_spec(tmp_path, "8b", "fast", worker_settings={"min_tail_prefill_ms": "60000"})
+    async with (
+        run_disposable_cluster(replace(spec, router_settings=RELAXED_ROUTER_SETTINGS)) as cluster,
+        aclosing(AdminClient(cluster, MODEL)) as admin,
+        http_client() as http,
+    ):
+        end_preparation(cluster)
+        got_token = asyncio.Event()
+        client = Client(http, cluster.base_url, MODEL)
+        prompt = random.Random(4).choices(TOKEN_IDS, k=600)
+        stream = asyncio.create_task(client.complete(prompt, 100_000, lambda _: got_token.set()))
+        try:
+            await asyncio.wait_for(got_token.wait(), 60)
+            source = await admin.busiest_worker()
+            (target,) = (worker for worker in cluster.workers.values() if worker is not source)
+            drained = await drain(source.target, grace_ms=120_000)
+            assert not drained.cancelled and not drained.unpublished
+            got_token.clear()
+            await asyncio.wait_for(got_token.wait(), 60)
+            assert (await read_counts(http, [target]))["prefilled_tokens"] >= 600
+            assert await read_metric(http, source.metrics_url, "segue_worker_checkpoint_enqueued_total") == 0
+        finally:
+            stream.cancel()

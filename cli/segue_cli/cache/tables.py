@@ -47,7 +47,7 @@ def format_size(size: float) -> str:
 def print_summaries(summaries: Sequence[OwnerSummary]) -> None:
     """Print one table per variant with a row per owner. The summaries must be sorted by fingerprint."""
     if not summaries:
-        typer.echo("no chunks found")
+        typer.echo("no chunks found; workers store no sequence that they prefill within `min_tail_prefill_ms`")
     for index, (fingerprint, rows) in enumerate(groupby(summaries, key=lambda summary: summary.fingerprint)):
         if index:
             typer.echo()

@@ -228,7 +228,7 @@ class WorkerSettings(ServiceSettings):
         50.0,
         ge=0,
         description="A whole sequence that is computed faster than this is neither stored nor looked up. "
-        "Such a tail of a longer sequence is uploaded only during a drain",
+        "A longer sequence's tail that is computed faster than this is uploaded only during a drain",
     )
     upload_concurrency: Annotated[int | None, TRANSFER] = Field(
         None,

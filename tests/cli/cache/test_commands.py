@@ -93,7 +93,7 @@ async def test_purge_asks_for_confirmation_and_waits_for_workers(
     version = (await catalog.servicer.cleanup.rules("")).version
     await catalog.stub.ConfirmPurges(cleanup_pb2.ConfirmPurgesRequest(worker="w", volume_id=VOLUME, version=version))
     assert "pending" not in await segue("purge", tenant.owner, "--dry-run")
-    assert await segue("ls") == "no chunks found\n" and not await catalog.objects()
+    assert (await segue("ls")).startswith("no chunks found;") and not await catalog.objects()
 
 
 async def test_purge_fails_while_the_tenant_keeps_storing_data(

@@ -362,7 +362,7 @@ class PagedEngine(Engine):
         self.pool.settle_checkpoint(token_range, durable=durable)
 
     def backfill(self, last: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
-        """Return a sequence's chunks up to `failed` for another checkpoint, because a parent of it was not stored."""
+        """Return a sequence's chunks up to `last` for another checkpoint, because a parent of it was not stored."""
         return self.pool.backfill(last, skip)
 
     # --- Observation ---
