@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from cachetools import LRUCache
 
@@ -49,22 +48,17 @@ class Wait:
         return self.ms > limit_ms and self.requests_ahead >= MIN_REQUESTS_AHEAD
 
 
-class _Work(NamedTuple):
-    """The device time that some requests are expected to need."""
+@dataclass(slots=True)
+class _Work:
+    """Some requests, and the device time that they are expected to need."""
 
-    prefill_ms: float
-    decode_ms: float
+    requests: int = 0
+    prefill_ms: float = 0.0
+    decode_ms: float = 0.0
 
     @property
     def total_ms(self) -> float:
         return self.prefill_ms + self.decode_ms
-
-
-@dataclass(frozen=True, slots=True)
-class _Entry:
-    order: tuple[int, int]  # Priority and arrival, by which a tenant's requests are served.
-    prefill_ms: float
-    decode_ms: float
 
 
 class Backlog:
@@ -72,29 +66,44 @@ class Backlog:
 
     def __init__(self, tenant_weights: dict[str, float]) -> None:
         self._tenant_weights = tenant_weights
-        self._entries: dict[str, dict[str, dict[str, _Entry]]] = {}  # By model, tenant and request id.
+        self._demands: dict[str, Demand] = {}  # By request id.
+        # Their sums by model, tenant and priority, so that a prediction need not visit thousands of requests.
+        self._totals: dict[str, dict[str, dict[int, _Work]]] = {}
         # By tenant, the average of real output over expected output. The expected output (`predicted_tokens`) is
         # derived from the token limit, and most answers are far shorter. The fraction corrects `decode_ms` for that.
         self._output_fractions: LRUCache[str, float] = LRUCache(_MAX_TENANTS)
 
     def __len__(self) -> int:
-        return sum(len(entries) for tenants in self._entries.values() for entries in tenants.values())
+        return len(self._demands)
 
-    def put(self, request: GenerationRequest, arrival: int, demand: Demand) -> None:
+    def put(self, request: GenerationRequest, demand: Demand) -> None:
         """Add a waiting request, or update it from a newer plan."""
-        entry = _Entry((request.priority, arrival), demand.prefill_ms, demand.decode_ms)
-        self._entries.setdefault(request.model, {}).setdefault(request.tenant, {})[request.request_id] = entry
+        self.discard(request)
+        self._demands[request.request_id] = demand
+        by_priority = self._totals.setdefault(request.model, {}).setdefault(request.tenant, {})
+        work = by_priority.setdefault(request.priority, _Work())
+        work.requests += 1
+        work.prefill_ms += demand.prefill_ms
+        work.decode_ms += demand.decode_ms
 
     def discard(self, request: GenerationRequest) -> None:
         """Remove a request that has started or ended, if it is listed."""
-        tenants = self._entries.get(request.model, {})
-        entries = tenants.get(request.tenant, {})
-        if entries.pop(request.request_id, None) is None:
+        demand = self._demands.pop(request.request_id, None)
+        if demand is None:
             return
-        if not entries:
+        tenants = self._totals[request.model]
+        by_priority = tenants[request.tenant]
+        work = by_priority[request.priority]
+        work.requests -= 1
+        work.prefill_ms = max(0.0, work.prefill_ms - demand.prefill_ms)  # Rounding must not make a total negative.
+        work.decode_ms = max(0.0, work.decode_ms - demand.decode_ms)
+
+        if not work.requests:
+            del by_priority[request.priority]
+        if not by_priority:
             del tenants[request.tenant]
         if not tenants:
-            del self._entries[request.model]
+            del self._totals[request.model]
 
     def record_output(self, request: GenerationRequest, generated_tokens: int) -> None:
         """Record how many of its `predicted_tokens` a request has used, once it has ended."""
@@ -102,34 +111,30 @@ class Backlog:
         average = self._output_fractions.get(request.tenant, sample)
         self._output_fractions[request.tenant] = average + _SMOOTHING * (sample - average)
 
-    def wait(self, request: GenerationRequest, arrival: int, demand: Demand) -> Wait:
-        """Predict the wait of a request.
+    def wait(self, request: GenerationRequest, demand: Demand) -> Wait:
+        """Predict the wait of a new request. Its `demand` gives this router's part of the workers and free lanes."""
+        tenants = self._totals.get(request.model, {})
 
-        Args:
-            arrival: The request's sequence number.
-            demand: From the request's plan. It gives this router's part of the workers and of their free lanes.
-        """
-        tenants = self._entries.get(request.model, {})
-
-        # The request waits for its own tenant's requests that sort before it.
-        order = (request.priority, arrival)
-        own_entries = [entry for entry in tenants.get(request.tenant, {}).values() if entry.order < order]
-        own_work = self._work(request.tenant, own_entries)
-        prefill_ms, decode_ms = own_work
-        requests_ahead = float(len(own_entries))
+        # The request waits for its own tenant's requests that are at least as urgent.
+        own_totals = tenants.get(request.tenant, {})
+        own_ahead = [work for priority, work in own_totals.items() if priority <= request.priority]
+        own_work = self._add_up(request.tenant, own_ahead)
+        prefill_ms = own_work.prefill_ms
+        decode_ms = own_work.decode_ms
+        requests_ahead = float(own_work.requests)
 
         # Meanwhile each other tenant is served in proportion to its tenant weight, plus one request.
         ms_per_tenant_weight = own_work.total_ms / self._tenant_weights.get(request.tenant, 1.0)
-        for tenant, entries in tenants.items():
+        for tenant, by_priority in tenants.items():
             if tenant == request.tenant:
                 continue
-            work = self._work(tenant, entries.values())
+            work = self._add_up(tenant, by_priority.values())
             served_ms = ms_per_tenant_weight * self._tenant_weights.get(tenant, 1.0)
             served_fraction = served_ms / (work.total_ms or 1.0)  # The `or` avoids a division by zero.
-            fraction_ahead = min(1.0, served_fraction + 1 / len(entries))
+            fraction_ahead = min(1.0, served_fraction + 1 / work.requests)
             prefill_ms += fraction_ahead * work.prefill_ms
             decode_ms += fraction_ahead * work.decode_ms
-            requests_ahead += fraction_ahead * len(entries)
+            requests_ahead += fraction_ahead * work.requests
 
         # Every prefill that is ahead delays the new request. A decode delays it only if that request finds no free
         # lane. With 10 requests ahead and 4 free lanes, 60% of their decode time counts.
@@ -137,9 +142,10 @@ class Backlog:
         device_ms = prefill_ms + fraction_without_lane * decode_ms
         return Wait(ms=device_ms / demand.workers, requests_ahead=requests_ahead)
 
-    def _work(self, tenant: str, entries: Collection[_Entry]) -> _Work:
-        """Add up some of a tenant's entries."""
+    def _add_up(self, tenant: str, totals: Collection[_Work]) -> _Work:
+        """Add up some of a tenant's totals, and correct the decode time by its usual output."""
         return _Work(
-            prefill_ms=sum(entry.prefill_ms for entry in entries),
-            decode_ms=sum(entry.decode_ms for entry in entries) * self._output_fractions.get(tenant, 1.0),
+            requests=sum(work.requests for work in totals),
+            prefill_ms=sum(work.prefill_ms for work in totals),
+            decode_ms=sum(work.decode_ms for work in totals) * self._output_fractions.get(tenant, 1.0),
         )

@@ -669,7 +669,7 @@ class RouterMachine:
 
         may_shed = state.plans_requested == 1 and not state.wait.admitted
         if may_shed:
-            wait = self._backlog.wait(request, state.wait.arrival, demand)
+            wait = self._backlog.wait(request, demand)
             limit_ms = self.config.max_queue_wait_ms
             if wait.is_too_long(limit_ms):
                 detail = (
@@ -680,7 +680,7 @@ class RouterMachine:
                 self._fail(state, StatusCode.RESOURCE_EXHAUSTED, detail, retry_after_ms=retry_after_ms)
                 return False
 
-        self._backlog.put(request, state.wait.arrival, demand)
+        self._backlog.put(request, demand)
         return True
 
     # --- Offers ---

@@ -104,7 +104,7 @@ def test_a_request_that_has_waited_is_not_shed_later() -> None:
 def filled(count: int, weights: dict[str, float] | None = None, **fields: Any) -> Backlog:
     backlog = Backlog(weights or {})
     for number in range(count):
-        backlog.put(request(f"r{number}", **fields), number, QUARTER_SECOND)
+        backlog.put(request(f"r{number}", **fields), QUARTER_SECOND)
     return backlog
 
 
@@ -118,18 +118,18 @@ def filled(count: int, weights: dict[str, float] | None = None, **fields: Any) -
     ],
 )
 def test_the_wait_shrinks_with_workers_and_free_lanes(capacity: dict[str, float], wait_ms: float) -> None:
-    assert filled(count=100).wait(request("new"), 100, replace(QUARTER_SECOND, **capacity)).ms == pytest.approx(wait_ms)
+    assert filled(count=100).wait(request("new"), replace(QUARTER_SECOND, **capacity)).ms == pytest.approx(wait_ms)
 
 
 def test_answers_that_stop_early_shorten_the_prediction() -> None:
     backlog = filled(count=100)
     backlog.record_output(request("ended", budget=1_000), generated_tokens=100)
-    assert backlog.wait(request("new"), 100, QUARTER_SECOND).ms == pytest.approx(100 * (50 + 200 / 10))
+    assert backlog.wait(request("new"), QUARTER_SECOND).ms == pytest.approx(100 * (50 + 200 / 10))
 
 
 def test_a_larger_tenant_weight_has_fewer_requests_ahead() -> None:
     backlog = filled(count=100, weights={"gold": 4.0}, tenant="other")
     for number in range(20):
-        backlog.put(request(f"gold{number}", tenant="gold"), 100 + number, QUARTER_SECOND)
+        backlog.put(request(f"gold{number}", tenant="gold"), QUARTER_SECOND)
     # Ahead are its own tenant's 20, a quarter as many of the other tenant's, and one more.
-    assert backlog.wait(request("new", tenant="gold"), 200, QUARTER_SECOND).requests_ahead == pytest.approx(20 + 5 + 1)
+    assert backlog.wait(request("new", tenant="gold"), QUARTER_SECOND).requests_ahead == pytest.approx(20 + 5 + 1)

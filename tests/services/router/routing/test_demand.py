@@ -55,9 +55,9 @@ def test_a_new_router_beside_busy_ones_expects_an_equal_part_of_the_workers() ->
     assert demand is not None
     backlog = Backlog({})
     for number in range(40):
-        backlog.put(replace(HEAVY, request_id=f"r{number}"), number, demand)
+        backlog.put(replace(HEAVY, request_id=f"r{number}"), demand)
     # Each of 40 requests needs 100 ms of prefill and 40 ms of decode, and a quarter of 8 workers is 2.
-    assert backlog.wait(HEAVY, 40, demand).ms == pytest.approx(40 * (100 + 40) / 2)
+    assert backlog.wait(HEAVY, demand).ms == pytest.approx(40 * (100 + 40) / 2)
 
 
 @pytest.mark.parametrize("load", [FULL, replace(FULL, pages=Pages(total=1_000, free=1_000), queue_full=True)])
