@@ -117,10 +117,12 @@ class PrefixCache:
         for index in range(min(max_tokens // chunk, len(chunk_hashes)), -1, -1):
             start = index * chunk
             parent = chunk_hashes[index - 1] if index else root
+            # All short sequences have the same parent. Comparing one token rules out most of them cheaply.
+            max_end = min(max_tokens, len(tokens), start + chunk)
             matches = [
                 Match(sequence, end)
                 for (_, end), sequence in self._turn_ends_by_parent.get(parent, {}).items()
-                if start < end <= min(max_tokens, start + chunk)
+                if start < end <= max_end and sequence.tokens[end - 1] == tokens[end - 1]
             ]
 
             # Avoid hashing every page of a long new prompt. If a chunk's start is not cached, its pages can only be
