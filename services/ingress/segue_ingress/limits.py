@@ -2,7 +2,7 @@
 
 - Memory that a request keeps is counted in its `MemoryReservation`, against one `Budget` for the whole ingress.
   Until its prompt is tokenized, a request reserves the worst case for each step. `Generation.measure_memory` then
-  replaces those estimates with a measurement (`measure_objects`).
+  replaces those estimates with a measurement (`measure_objects`), unless memory is plentiful.
 - Scratch memory is bounded by running large steps, such as parsing a body, one at a time. `offload` runs them on a
   single thread, which the code calls the prompt thread.
 - `PromptMeter` stops tokenizing as soon as a prompt is too long.
@@ -31,6 +31,9 @@ BYTES_PER_TOKEN = 64  # A Python int, its list slot and its JSON text.
 _BYTES_PER_PROMPT_TOKEN = 8  # An id takes 4 bytes, in the tokenized pieces and again in the joined prompt.
 _OBJECT_OVERHEAD_BYTES = 48  # `__sizeof__` omits headers, padding and an instance's table of attributes.
 _NUMBER_PADDING_BYTES = 8
+# Measuring an agent's history takes up to 10 ms. It is skipped for small requests, and while the budget is hardly used.
+_MIN_MEASURED_BYTES = 256 << 10
+_MIN_MEASURED_USE = 1 / 8
 PIPELINED_STEPS = 4
 """Large steps that are handed to the prompt thread, or to a tokenizer, at once. One at a time would leave it idle for
 several iterations of a busy event loop after each step. Another tenant's step waits for at most this many."""
@@ -85,6 +88,11 @@ class MemoryReservation:
     @property
     def size(self) -> int:
         return self._bytes
+
+    @property
+    def is_worth_measuring(self) -> bool:
+        """Whether replacing the estimates would free memory that other requests may soon need."""
+        return self._bytes >= _MIN_MEASURED_BYTES and self._budget.reserved >= _MIN_MEASURED_USE * self._budget.capacity
 
     @property
     def is_small(self) -> bool:

@@ -89,7 +89,11 @@ def test_a_shared_string_is_measured_once_and_keys_are_measured() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", REQUESTS)
-async def test_a_running_request_reserves_what_it_holds(folder: Path, case: str) -> None:
+@pytest.mark.parametrize("is_measured", [True, False], ids=["measured", "estimated"])
+async def test_a_running_request_reserves_what_it_holds(
+    folder: Path, monkeypatch, case: str, is_measured: bool
+) -> None:
+    monkeypatch.setattr("segue_ingress.limits._MIN_MEASURED_USE", 0 if is_measured else 1)
     path, fields = REQUESTS[case]
     async with asyncio.timeout(120), running_cluster(folder, quick_takeovers=False) as cluster:
         cluster.catalog.bundles = {"m": [read_bundle(folder, images=RULE)]}
@@ -113,7 +117,9 @@ async def test_a_running_request_reserves_what_it_holds(folder: Path, case: str)
             await until(lambda: len(harness.router.calls) == 3 * fields.get("n", 1), "all choices submitted")
             held, _ = tracemalloc.get_traced_memory()
             reserved = harness.ingress.api.memory.reserved
-        assert held - 3 * CONNECTION_BYTES < reserved < 1.5 * held
+        assert held - 3 * CONNECTION_BYTES < reserved
+        if is_measured:
+            assert reserved < 1.5 * held
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ ids for the chat's next turn.
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -60,7 +61,6 @@ _BYTES_PER_CHOICE = 16 << 10  # Its task, route and output state.
 _REQUEST_COPIES = 6  # A choice's router request is kept, submitted and queued, and it is larger than on the wire.
 # A choice copies the prompt's ids for a submission, or later for its finished turn, and again to replace a lost image.
 _PROMPT_COPIES = 2
-_MIN_MEASURED_BYTES = 256 << 10  # Measuring a smaller request would free too little memory to be worth the CPU time.
 _BYTES_PER_LOGPROB = 512  # A `Logprob`, its JSON object and the encoded text.
 
 StartCallback = Callable[[int, Started], Awaitable[None]]
@@ -168,7 +168,7 @@ class Generation:
         return [choice.prompt for choice in self.choices]
 
     async def measure_memory(self, *kept: object) -> None:
-        """Free the rendered text, and replace all that the request has reserved with the memory that it still holds.
+        """Free the rendered text, and if worthwhile, replace the request's estimates with the memory that it holds.
 
         Call this before reserving memory for the response.
 
@@ -179,11 +179,12 @@ class Generation:
             ApiError: 413 or 429 if the request holds more than it has reserved and the rest is not free, 503 if the
                 model has no worker and too many requests wait for one.
         """
+        memory = self.exchange.memory
         for prompt in self.prompts:
             if prompt.chat:
+                memory.shrink_to(memory.size - sys.getsizeof(prompt.chat.text))
                 prompt.chat.drop_text()
-        memory = self.exchange.memory
-        if memory.size < _MIN_MEASURED_BYTES:
+        if not memory.is_worth_measuring:
             return
 
         measure = partial(measure_objects, kept, self.request, self.prompts, self.plan, self.images.parts)
