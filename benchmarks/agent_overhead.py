@@ -13,7 +13,7 @@ server is comparable. All get the same requests, with SmolLM2's tokenizer and Qw
   `segue-images`, which has Qwen3.8's template and rule for images. Its `excess` is the CPU time that the ingress takes
   beyond a `step`, as a multiple of the time for parsing its body and hashing the images' text.
   `excess_once_received` leaves out the time that the ingress takes to read as many bytes and refuse them.
-- `token` streams 128 answers of 400 tokens at once. Its cost includes that of starting the requests.
+- `token` streams 128 answers of 300 tokens at once. Its cost leaves out that of as many answers of one token.
 
 CPU time is that of whole processes, including their children and their deferred work, minus the CPU time that they use
 while idle for as long. Reading it needs Linux. Segue writes its request log. `front` is Segue's ingress, tokenizers and
@@ -54,7 +54,7 @@ from tokenizers import Tokenizer
 
 from benchmarks.support.dynamo import run_dynamo
 from benchmarks.support.gpu_speed.cluster import run_disposable_cluster
-from benchmarks.support.measured_system import TIMEOUT_S, System
+from benchmarks.support.measured_system import TIMEOUT_S, Cost, System
 from benchmarks.support.report import progress, save_report, spread
 from benchmarks.support.servers import log_file
 from benchmarks.support.vllm_api_server import run_vllm
@@ -103,7 +103,7 @@ STEP_DELAY_S = 0.3  # Between two steps.
 
 # The case `token`.
 STREAMS = 128
-STREAM_TOKENS = 400
+STREAM_TOKENS = 300  # Longer sequences are stored, which fills two cores and stretches the steps to over 20 ms.
 
 WARM_UP_REQUESTS = 8
 MAX_COMPUTED_TOKENS = 1_024  # A step that computes more has missed the prefix cache.
@@ -391,17 +391,24 @@ async def measure_screenshots(system: System, history: Json, rng: random.Random)
 async def measure_tokens(system: System, rng: random.Random) -> dict[str, float]:
     """Return the cost of a token. The requests offer a tool, so their text is scanned for calls."""
     shared = {"tools": [make_tool(rng, 0)], "seed": 500}
-    requests = [shared | {"messages": [{"role": "user", "content": prose(rng, 500)}]} for _ in range(STREAMS)]
-    async with system.cost() as cost:
-        started = time.perf_counter()
-        answers = await asyncio.gather(*(chat(system, fields, STREAM_TOKENS) for fields in requests))
-        elapsed_s = time.perf_counter() - started
-    tokens = STREAMS * STREAM_TOKENS
+
+    async def run_burst(output_tokens: int) -> tuple[list[Answer], Cost]:
+        requests = [shared | {"messages": [{"role": "user", "content": prose(rng, 400)}]} for _ in range(STREAMS)]
+        async with system.cost() as cost:
+            answers = await asyncio.gather(*(chat(system, fields, output_tokens) for fields in requests))
+        return answers, cost
+
+    await run_burst(1)  # A burst may start further tokenizer processes, whose cost must not be subtracted.
+    _, starts = await run_burst(1)
+    answers, whole = await run_burst(STREAM_TOKENS)
+    later_tokens = STREAM_TOKENS - 1
+    decode_ms = statistics.median(1_000 * answer.duration_s - answer.ttft_ms for answer in answers)
+    cpu_ms = {name: used - starts.cpu_ms[name] for name, used in whole.cpu_ms.items()}
     return {
-        "ms_per_token": 1_000 * elapsed_s / STREAM_TOKENS,
+        "ms_per_token": decode_ms / later_tokens,
         # A system that falls behind sends several tokens in one event, which makes its cost look lower.
-        "tokens_per_event": tokens / sum(answer.stream.count(b"data: ") for answer in answers),
-        **{f"{name}_cpu_us": 1_000 * used / tokens for name, used in cost.cpu_ms.items()},
+        "tokens_per_event": STREAMS * STREAM_TOKENS / sum(answer.stream.count(b"data: ") for answer in answers),
+        **{f"{name}_cpu_us": 1_000 * used / (STREAMS * later_tokens) for name, used in cpu_ms.items()},
     }
 
 
