@@ -123,7 +123,7 @@ class Report:
         if not self.restored_tokens and not self.without_storage:
             yield "no KV cache was restored"
         if not self.batched_attempts:
-            yield "no worker sent a batch of tokens, which needs steps of under 40 ms"
+            yield "no worker sent a batch of tokens"
         if not any(item.moved for item in self.injections if item.fault.kind.component == "worker"):
             yield "no stream was resumed on another worker"
         for feature, count in self.features.items():
