@@ -117,7 +117,7 @@ class PrefixCache:
         for index in range(min(max_tokens // chunk, len(chunk_hashes)), -1, -1):
             start = index * chunk
             parent = chunk_hashes[index - 1] if index else root
-            # All short sequences have the same parent. Comparing one token rules out most of them cheaply.
+            # All turns that end in the first chunk have the same parent. One token rules out most of them cheaply.
             max_end = min(max_tokens, len(tokens), start + chunk)
             matches = [
                 Match(sequence, end)
