@@ -25,6 +25,7 @@ from minio.deleteobjects import DeleteObject
 from minio.error import InvalidResponseError, S3Error, ServerError
 
 from segue.backoff import Backoff
+from segue.bulk_read.response import BulkResponse
 from segue.redaction import redact
 from segue.s3 import minio_private
 from segue.s3.connections import DeadlineConnections
@@ -115,15 +116,9 @@ class Download:
             return self._response.read(decode_content=False)
 
     def read_into(self, buffer: memoryview) -> int:
-        """Receive the next bytes straight into `buffer`, and return their number.
-
-        The number is 0 at the end of the body, and also if the store has closed the connection early.
-
-        Raises:
-            StoreError: If the connection fails.
-        """
+        """Receive the next bytes as `BulkResponse.readinto` does. Raises `StoreError` if the connection fails."""
         # urllib3's own `readinto` reads into a new bytes object and copies that.
-        body: http.client.HTTPResponse = self._response._fp  # type: ignore[attr-defined]
+        body: BulkResponse = self._response._fp  # type: ignore[attr-defined]
         with _typed_errors(self._endpoint):
             count = body.readinto(buffer)
         if body.length == 0:  # No bytes are left.

@@ -14,13 +14,15 @@ import ssl
 import threading
 import time
 import weakref
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import urllib3
 from urllib3.connection import HTTPConnection, HTTPSConnection
+
+from segue.bulk_read.response import BulkResponse
+from segue.sockets import interrupt
 
 _SEND_BLOCK_BYTES = 1 << 20
 
@@ -68,9 +70,7 @@ class DeadlineConnections(urllib3.PoolManager):
             self._aborted = True
             sockets = list(self._sockets)
         for sock in sockets:
-            with suppress(OSError):
-                # `SSLSocket.shutdown` would discard the TLS state while another thread uses it.
-                socket.socket.shutdown(sock, socket.SHUT_RDWR)
+            interrupt(sock)
 
     def track(self, sock: socket.socket) -> None:
         """Put a new connection within reach of `abort`."""
@@ -94,6 +94,8 @@ class DeadlineConnections(urllib3.PoolManager):
 
 class _Connection(HTTPConnection):
     """A connection that its `owner` can abort, and that sends within the calling thread's deadline."""
+
+    response_class = BulkResponse
 
     def __init__(self, owner: DeadlineConnections, **options: Any) -> None:
         super().__init__(**options)

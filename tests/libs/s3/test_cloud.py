@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from minio import Minio
 
+from segue.bulk_read import response
 from segue.s3 import credentials
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.client import S3Client
@@ -207,6 +208,22 @@ def test_connections_share_one_tls_context(trusting: S3Client) -> None:
     contexts = [call.args[0] for call in handshake.call_args_list]
     assert len(contexts) == 8
     assert len(set(contexts)) == 1
+
+
+def test_a_download_is_decrypted_in_bulk_and_keeps_its_connection(trusting: S3Client) -> None:
+    data = os.urandom(3 << 20)
+    trusting.put("bulk", data, overwrite=True)
+    buffer = memoryview(bytearray(len(data)))
+    with patch.object(response, "record_reader", wraps=response.record_reader) as record_reader:
+        for _ in range(2):
+            with closing(trusting.download("bulk")) as download:
+                offset = 0
+                while count := download.read_into(buffer[offset:]):
+                    offset += count
+            identical = buffer[:offset] == data
+            assert identical
+    sockets = {call.args[0] for call in record_reader.call_args_list}
+    assert len(sockets) == 1
 
 
 def test_new_connections_follow_a_changed_ca_file(trusting: S3Client, tmp_path: Path) -> None:

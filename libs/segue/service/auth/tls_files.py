@@ -7,11 +7,14 @@ and consistent. Until then the previous set stays in use.
 
 from __future__ import annotations
 
+import ssl
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Protocol
 
 import grpc
@@ -21,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from segue.counters import counter, gauge, gauge_by
+from segue.portability import shared_memory_file
 from segue.service.access import SERVER_ROLES, Role
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
@@ -47,6 +51,30 @@ class Pems:
     chain: bytes
     key: bytes = field(repr=False)
     ca: bytes
+
+    @cached_property
+    def client_context(self) -> ssl.SSLContext:
+        """The context for mutual TLS outside gRPC, as a client."""
+        context = self._load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+        context.hostname_checks_common_name = False
+        return context
+
+    @cached_property
+    def server_context(self) -> ssl.SSLContext:
+        """The context for mutual TLS outside gRPC, as a server."""
+        context = self._load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        context.num_tickets = 0  # A resumed session would skip the check of the certificate.
+        return context
+
+    def _load_into(self, context: ssl.SSLContext) -> ssl.SSLContext:
+        """Make a new context present this certificate, and require one from these CAs, never from the system's."""
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The cluster's CA may be an intermediate one.
+        with _as_file(self.chain) as chain, _as_file(self.key) as key, _as_file(self.ca) as ca:
+            context.load_cert_chain(chain, key)
+            context.load_verify_locations(ca)
+        return context
 
 
 @dataclass
@@ -184,6 +212,15 @@ class TlsFiles:
             raise TlsFileError(f"{self._cert_file} has the subject {subject!r}, not 'CN={role}'", remedy=remedy)
         if role in SERVER_ROLES and role.server_name not in _dns_names(certificate):
             raise TlsFileError(f"{self._cert_file} lacks the DNS name {role.server_name}", remedy=remedy)
+
+
+@contextmanager
+def _as_file(contents: bytes) -> Iterator[str]:
+    """Yield a path for checked contents. `ssl` loads keys only from files, and the originals may have changed."""
+    with shared_memory_file("pem") as file:
+        file.write(contents)
+        file.flush()
+        yield f"/proc/self/fd/{file.fileno()}"
 
 
 def _parse_certificates(pem: bytes, path: PemFile) -> list[x509.Certificate]:
