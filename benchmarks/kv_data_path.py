@@ -93,16 +93,7 @@ HOST_COPIES = {
     "s3_store": ("RAM tier to socket",),
     "ram_restore": ("RAM tier to pages",),
     "ssd_restore": ("RAM tier to pages",),
-    "peer_restore": (
-        "peer's RAM tier to message",
-        "message to gRPC",
-        "gRPC to socket",
-        "socket to gRPC",
-        "gRPC to Python, in pieces",
-        "pieces to message",
-        "message to RAM tier",
-        "RAM tier to pages",
-    ),
+    "peer_restore": ("peer's RAM tier to socket", "socket to RAM tier", "RAM tier to pages"),
     "s3_restore": ("socket to RAM tier", "RAM tier to pages"),
 }
 """The copies that a CPU makes of each byte on either engine, counted by reading the code. They include the kernel's,
@@ -378,7 +369,7 @@ async def open_rig(name: str, chunks: int, scratch: Path, services: Services, st
         layout=info.layout,
         catalog=await stack.enter_async_context(catalog),
         prefill=tuple,  # Without prefill costs, a restore is never abandoned for being slow.
-        open_peer=partial(open_channel, transport=services.transport, server=Role.WORKER),
+        tls=services.transport.tls,
     )
     stack.push_async_callback(storage.aclose)
     pids = {"worker": [os.getpid()], "minio": [services.minio_pid]}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, cast
@@ -13,11 +13,10 @@ from unittest.mock import AsyncMock, Mock, patch
 from benchmarks.support.busy_fleet.catalog import Catalog, CatalogChannel
 from benchmarks.support.busy_fleet.engine import BufferingEngine
 from benchmarks.support.busy_fleet.process import Process, run_unless_killed
-from benchmarks.support.busy_fleet.transfers import NETWORK, Bucket, FetchCall, MemoryS3Client
+from benchmarks.support.busy_fleet.transfers import NETWORK, Bucket, MemoryS3Client, read_from_peer
 from benchmarks.support.gpu_speed.hardware import Shape
 from benchmarks.support.gpu_speed.network import Link
 from benchmarks.support.gpu_speed.scaling import scale_storage
-from segue.contracts.v1.worker_pb2 import FetchChunkRequest
 from segue.service.lifecycle import Service
 from segue.tunnel import Carrier
 from segue_router.server import Router
@@ -26,10 +25,13 @@ from segue_router.tunnel_pool.core.model import Endpoint
 from segue_router.workers.tunnels import ROUTER_KEY, WorkerTunnels
 from segue_worker import server
 from segue_worker.kv_transfer.storage import Storage
+from segue_worker.kv_transfer.tiers.base import Transfer
+from segue_worker.kv_transfer.tiers.peer.connections import Request
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
 from tests.libs.tunnel.support.carriers import pair
 
+_PORT = 1  # For routers and for peers.
 _EXIT_S = 0.05  # After its drain, a worker has this long to close its tunnels.
 _ROUTER_SETTINGS: dict[str, Any] = {"catalog": "catalog:1"}
 _WORKER_SETTINGS: dict[str, Any] = {
@@ -54,10 +56,6 @@ class WorkerNode:
     @property
     def worker(self) -> Worker:
         return next(resource for resource in self.process.resources if isinstance(resource, Worker))
-
-    def fetch_chunk(self, request: FetchChunkRequest, timeout: float) -> FetchCall:
-        servicer: Any = self.worker.servicer
-        return FetchCall(self.process, servicer.FetchChunk(request, None), self.to_peers)
 
     def kv_cache_usage(self) -> float:
         """Return the share of the device's KV cache that running requests hold."""
@@ -92,11 +90,12 @@ class Cluster:
             "segue.service.version.check_server": AsyncMock(),
             "segue_router.server.open_catalog_channel": open_catalog_channel,
             "segue_router.workers.tunnels.WorkerTunnels._connect": lambda *args: self._open_tunnel(*args),
+            "segue_worker.kv_transfer.storage.PeerListener": lambda _, chunks, *args: Mock(chunks=chunks, port=_PORT),
             "segue_worker.kv_transfer.tiers.object_store.S3Client": self._open_s3_client,
+            "segue_worker.kv_transfer.tiers.peer.connections.PeerConnections.send": self._read_from_peer,
             "segue_worker.server._start_cleaner": AsyncMock(),
             "segue_worker.server.check_advertised_address": AsyncMock(),
             "segue_worker.server.open_catalog_channel": open_catalog_channel,
-            "segue_worker.server.open_channel": self._open_peer_channel,
         }
         for name, replacement in replacements.items():
             patch(name, replacement).start()
@@ -109,7 +108,7 @@ class Cluster:
     async def start_worker(self, *, new_fingerprint: bool = False) -> None:
         """Start a worker with empty caches, and return once it has registered."""
         name = f"worker-{len(self.workers)}"
-        address = f"{name}:1"
+        address = f"{name}:{_PORT}"
         settings = WorkerSettings(worker_id=name, advertise=address, **_WORKER_SETTINGS)
         engine = BufferingEngine(settings, self._shape, lambda: self.is_preparing)
         if new_fingerprint:
@@ -151,8 +150,10 @@ class Cluster:
             worker_end.cancel()
         yield router_end
 
-    def _open_peer_channel(self, address: str, **options: object) -> SimpleNamespace:
-        return SimpleNamespace(unary_stream=Mock(return_value=self._node_at(address).fetch_chunk), close=AsyncMock())
+    def _read_from_peer(self, request: Request, timeout_s: float, transfer: Transfer) -> AbstractContextManager[Any]:
+        node = self._node_at(request.address)
+        blocks = cast(Storage, node.worker.storage).peer_server.stream(request.key, request.epoch)
+        return read_from_peer(node.process, blocks, node.to_peers, transfer)
 
     def _open_s3_client(self, config: object, **options: object) -> MemoryS3Client:
         return MemoryS3Client(self._bucket, self._shape.scale, lambda: self.is_preparing)

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from segue.service.lifecycle import Drain
 from segue.service.metrics import Metrics
+from segue.service.transport import Transport
 
 T = TypeVar("T")
 
@@ -30,7 +31,8 @@ class Process:
         stopped_callbacks: Kept after a kill, because Python would close the coroutines of tasks without a reference.
     """
 
-    transport = None
+    transport = Transport()
+    access = None
     failed = False
 
     def __init__(self, service: str) -> None:

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import io
+import itertools
+import threading
 import time
-from collections.abc import AsyncGenerator, Callable
-from contextlib import AbstractContextManager, aclosing, nullcontext
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from types import SimpleNamespace
-
-import grpc
 
 from benchmarks.support.busy_fleet.process import Process
 from benchmarks.support.gpu_speed.hardware import NETWORKS, S3_LATENCY_S
 from benchmarks.support.gpu_speed.network import Link, lone_read_s
-from segue.service.errors import ServiceError
+from segue_worker.kv_transfer.tiers.base import Transfer
+from segue_worker.kv_transfer.tiers.errors import AbortedError, UnreachableError
+from segue_worker.kv_transfer.tiers.peer.server import Block
 
 NETWORK = NETWORKS["fast"]
 
@@ -65,43 +66,33 @@ class MemoryS3Client:
         return SimpleNamespace(object_size=lambda ranged: size, read_into=body.readinto, close=body.close)
 
 
-class FetchCall:
-    """Stands in for a `FetchChunk` call, in which the process `peer` sends `pieces` over `link`."""
+@contextmanager
+def read_from_peer(
+    peer: Process, blocks: Generator[Block, None, None], link: Link, transfer: Transfer
+) -> Iterator[SimpleNamespace]:
+    """Stand in for `PeerConnections.send`, with a response in which the process `peer` sends `blocks` over `link`."""
+    broken = threading.Event()
 
-    def __init__(self, peer: Process, pieces: AsyncGenerator[bytes, None], link: Link) -> None:
-        self._responses: asyncio.Queue[bytes | Exception] = asyncio.Queue()
-        self._serving = peer.spawn(self._serve(peer, pieces, link), "FetchChunk")
+    def wait(seconds: float) -> None:
+        if peer.is_alive:
+            broken.wait(seconds)
+        if transfer.is_set():
+            raise AbortedError("the read was cancelled")
         if not peer.is_alive:
-            self._fail()
+            raise UnreachableError("the peer has exited")
 
-    def __aiter__(self) -> FetchCall:
-        return self
+    def read_into(buffer: memoryview) -> int:
+        data = next(unread).data
+        wait(link.reserve_s(data.nbytes))
+        buffer[:] = data
+        return data.nbytes
 
-    async def __anext__(self) -> bytes:
-        response = await self._responses.get()
-        if isinstance(response, Exception):
-            raise response
-        return response
-
-    read = __anext__
-
-    def cancel(self) -> None:
-        self._serving.cancel()
-
-    async def _serve(self, peer: Process, pieces: AsyncGenerator[bytes, None], link: Link) -> None:
-        peer.connections.append(self._fail)
-        try:
-            await asyncio.sleep(_ROUND_TRIP_S)
-            async with aclosing(pieces):
-                async for piece in pieces:
-                    await asyncio.sleep(link.reserve_s(len(piece)))
-                    self._responses.put_nowait(piece)
-            self._responses.put_nowait(StopAsyncIteration())
-        except ServiceError as error:
-            self._fail(error.code)
-        finally:
-            peer.connections.remove(self._fail)
-
-    def _fail(self, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> None:
-        metadata = grpc.aio.Metadata()
-        self._responses.put_nowait(grpc.aio.AioRpcError(code, metadata, metadata, code.name, None))
+    peer.connections.append(broken.set)
+    try:
+        with transfer.on_cancel(broken.set), closing(blocks):
+            wait(_ROUND_TRIP_S)
+            first = next(blocks)
+            unread = itertools.chain([first], blocks)
+            yield SimpleNamespace(size=first.object_size, content_id=first.content_id, read_into=read_into)
+    finally:
+        peer.connections.remove(broken.set)

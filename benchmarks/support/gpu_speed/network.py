@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from collections.abc import Callable, Generator
+from contextlib import closing
 from unittest.mock import patch
 
 from benchmarks.support.gpu_speed.hardware import S3_CONNECTION_BYTES_PER_S, S3_LATENCY_S, Network
-from segue.contracts.v1 import worker_pb2
+from segue.continuation.keys import ObjectKey
 from segue.s3.client import Download, S3Client
 from segue_worker.kv_transfer.tiers.object_store import MAX_RANGES
-from segue_worker.kv_transfer.tiers.peer.server import PeerServer
+from segue_worker.kv_transfer.tiers.peer.server import Block, PeerServer
 
 _RANGE_BYTES = 4 << 20
 
@@ -47,11 +46,11 @@ def throttle_transfers(network: Network, scale: float, is_preparing: Callable[[]
     to_s3 = Link(network.upload_bytes_per_s / scale)
 
     class SlowPeerServer(PeerServer):
-        async def stream(self, request: worker_pb2.FetchChunkRequest) -> AsyncGenerator[bytes, None]:
-            async with aclosing(super().stream(request)) as pieces:
-                async for piece in pieces:
-                    await asyncio.sleep(to_peers.reserve_s(len(piece)))
-                    yield piece
+        def stream(self, wanted: ObjectKey, epoch: int) -> Generator[Block, None, None]:
+            with closing(super().stream(wanted, epoch)) as blocks:
+                for block in blocks:
+                    time.sleep(to_peers.reserve_s(block.data.nbytes))
+                    yield block
 
     class SlowS3Client(S3Client):
         def download(self, key: str, offset: int = 0, length: int = 0, *, etag: str = "") -> Download | None:

@@ -22,10 +22,10 @@ from segue_worker.settings import WorkerSettings
 
 _NAMES_BYTES = re.compile(r"[A-Z_]*(BYTES|SIZES)[A-Z_]*")
 _NOT_SCALED = {
-    # These belong to formats.
+    # This belongs to a format.
     "TOKEN_ID_BYTES",
-    "_MAX_VARINT_BYTES",
     # These split a transfer into pieces. The scaled objects stay whole, which only saves CPU time.
+    "BLOCK_BYTES",
     "MAX_PUT_BYTES",
     "PIECE_BYTES",
     "_READ_BLOCK_BYTES",

@@ -32,6 +32,9 @@ class Role(StrEnum):
 SERVER_ROLES = frozenset({Role.ROUTER, Role.WORKER, Role.CATALOG})
 """The roles that serve gRPC."""
 
+PEER_PORT_ROLES = frozenset({Role.WORKER})
+"""The roles that may read chunks from a worker's `peer_port`. A chunk contains its tokens."""
+
 _READERS = {Role.OPERATOR, Role.VIEWER}
 
 ALLOWED_ROLES: Mapping[str, set[Role]] = {
@@ -54,7 +57,6 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Worker/Generate": {Role.ROUTER, Role.OPERATOR},
     "/segue.v1.Worker/Describe": _READERS,
     "/segue.v1.Worker/Drain": {Role.OPERATOR},
-    "/segue.v1.Worker/FetchChunk": {Role.WORKER},  # A chunk contains its tokens.
     # Catalog: workers and models
     "/segue.v1.Catalog/Register": {Role.WORKER},
     "/segue.v1.Catalog/KeepAlive": {Role.WORKER},

@@ -3,8 +3,6 @@
 By default, gRPC would send UNKNOWN with the exception's text. Here a `ServiceError` gets its own code and details. Any
 other exception becomes INTERNAL with a random id, which also appears in the logged traceback. Explicit aborts and
 cancellation pass through.
-
-A handler that streams its responses may yield `bytes`, to serialize large ones with fewer copies than protobuf makes.
 """
 
 from __future__ import annotations
@@ -39,8 +37,6 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-a
         handler = await continuation(handler_call_details)
         if handler is None:  # gRPC responds to an unknown method with UNIMPLEMENTED.
             return None
-        if handler.unary_stream is not None:
-            handler = _accepting_bytes(handler)
         return wrap_handler(handler, lambda behavior: _with_error_handling(behavior, str(handler_call_details.method)))
 
 
@@ -51,16 +47,6 @@ def wrap_handler(handler: Any, wrap: Callable[[Behavior], Behavior]) -> Any:
     kind = f"{request_kind}_{response_kind}"
     make_handler = getattr(grpc, f"{kind}_rpc_method_handler")
     return make_handler(wrap(getattr(handler, kind)), handler.request_deserializer, handler.response_serializer)
-
-
-def _accepting_bytes(handler: Any) -> Any:
-    """Return a copy of a unary-stream handler whose function may also yield responses that are serialized already."""
-    serialize = handler.response_serializer
-    return grpc.unary_stream_rpc_method_handler(
-        handler.unary_stream,
-        handler.request_deserializer,
-        lambda response: response if isinstance(response, bytes) else serialize(response),
-    )
 
 
 def _with_error_handling(behavior: Behavior, method: str) -> Behavior:

@@ -92,6 +92,7 @@ class Service:
         self.metrics = Metrics(settings.service)
         self.exits_within_grace = False
         self._grpc = GrpcServer(settings.listen, self.transport)
+        self.access = self._grpc.access
         self._grpc_started = False  # A service without servicers never starts its gRPC server.
         self._tasks = tasks
         self._background: set[asyncio.Task[None]] = set()
@@ -242,7 +243,7 @@ class Service:
             # `export_each` reads pairs of label values and counters. Here there is one pair, without labels. Each
             # scrape calls `counters`, which also checks whether the files have been renewed.
             self.metrics.export_each("tls", TlsCounters, lambda: [((), tls.counters())])
-            self.metrics.export_each("rpc", AccessCounters, self._grpc.access.counters.items, labels=("method", "role"))
+            self.metrics.export_each("rpc", AccessCounters, self.access.counters.items, labels=("method", "role"))
         elif self.settings.needs_tls():
             log.warning("listening beyond loopback without TLS, because `insecure` is set", listen=self.settings.listen)
 

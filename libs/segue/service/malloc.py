@@ -31,8 +31,8 @@ def limit_arenas() -> bool:
 def keep_freed_memory(buffer_bytes: int = PROMPT_BUFFER_BYTES) -> None:
     """Reuse freed buffers of up to `buffer_bytes`, and return larger ones to the kernel (see mallopt(3)).
 
-    A prompt or a piece of a peer transfer is copied several times. If each copy got fresh memory from the kernel, the
-    page faults would take a third of a transfer's CPU time.
+    A long prompt, for example, is copied several times. If each copy got fresh memory from the kernel, the page faults
+    would cost more than the copying.
 
     Setting the thresholds also stops glibc from raising them to the largest buffer so far. Each thread's heap would
     then keep the memory of its own largest burst, and those peaks would add up.

@@ -22,8 +22,7 @@ from segue.contracts.v1 import worker_pb2_grpc
 from segue.image_rules import ImageRule, TextOnly
 from segue.models.bundle import Bundle, read_bundle
 from segue.models.errors import ModelError
-from segue.service.access import Role
-from segue.service.channel import open_catalog_channel, open_channel
+from segue.service.channel import open_catalog_channel
 from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
@@ -230,7 +229,8 @@ async def _open_storage(
         fingerprint=engine.describe().model.fingerprint,
         catalog=catalog,
         prefill=engine.prefill_costs,
-        open_peer=partial(open_channel, transport=service.transport, server=Role.WORKER),
+        tls=service.transport.tls,
+        access=service.access,
     )
     storage.export(service.metrics)
     return storage

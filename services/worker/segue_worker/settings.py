@@ -54,7 +54,13 @@ class WorkerSettings(ServiceSettings):
     service: ClassVar[str] = "worker"
 
     worker_id: str = Field("", max_length=253, description="Id that is unique in the cluster; unset: the host name")
-    advertise: str = Field("", description="HOST:PORT that routers and peers dial; unset: the listen address")
+    advertise: str = Field("", description="HOST:PORT that routers dial; unset: the listen address")
+    peer_port: int = Field(
+        0,
+        ge=0,
+        le=65_535,
+        description="Port on which other workers read KV cache, at the advertised host; 0 picks a free port",
+    )
     zone: str = Field("", description="Failure domain, such as a cloud zone")
     catalog: Addresses = Field(
         "127.0.0.1:7004", description="HOST:PORT of the catalog, or of several, separated by commas"

@@ -103,9 +103,14 @@ class Worker:
         )
 
         self.drainer = Drainer(
-            self.interpreter, storage.checkpointer, registration, settings.shutdown_grace_s, on_drain
+            self.interpreter,
+            storage.checkpointer,
+            storage.peer_server,
+            registration,
+            settings.shutdown_grace_s,
+            on_drain,
         )
-        self.servicer = WorkerServicer(self.interpreter, self.observer, self.drainer, storage.peer_server)
+        self.servicer = WorkerServicer(self.interpreter, self.observer, self.drainer)
         self.attach = AttachServer(self.interpreter, self.heartbeats)
         self.interpreter.on_engine_failed = self.report_engine_failure
         self._cleanup = AsyncExitStack()
@@ -136,6 +141,7 @@ class Worker:
             self.observer.endpoint(), [info.model], [info.served_model_name], self.settings.startup_wait_s
         )
         self.interpreter.set_epoch(epoch)
+        self.storage.peer_server.epoch = epoch
 
     async def run(self) -> None:
         """Run the background tasks until cancelled. If one fails, cancel all assignments and raise its error.

@@ -392,33 +392,3 @@ class DrainResponse(_message.Message):
     cancelled: int
     unpublished: int
     def __init__(self, clean: _Optional[bool] = ..., cancelled: _Optional[int] = ..., unpublished: _Optional[int] = ...) -> None: ...
-
-class FetchChunkRequest(_message.Message):
-    __slots__ = ("epoch", "fingerprint", "owner", "hash", "group", "content_id", "verify")
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
-    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
-    OWNER_FIELD_NUMBER: _ClassVar[int]
-    HASH_FIELD_NUMBER: _ClassVar[int]
-    GROUP_FIELD_NUMBER: _ClassVar[int]
-    CONTENT_ID_FIELD_NUMBER: _ClassVar[int]
-    VERIFY_FIELD_NUMBER: _ClassVar[int]
-    epoch: int
-    fingerprint: str
-    owner: str
-    hash: str
-    group: str
-    content_id: str
-    verify: bool
-    def __init__(self, epoch: _Optional[int] = ..., fingerprint: _Optional[str] = ..., owner: _Optional[str] = ..., hash: _Optional[str] = ..., group: _Optional[str] = ..., content_id: _Optional[str] = ..., verify: _Optional[bool] = ...) -> None: ...
-
-class FetchChunkResponse(_message.Message):
-    __slots__ = ("offset", "data", "size", "content_id")
-    OFFSET_FIELD_NUMBER: _ClassVar[int]
-    DATA_FIELD_NUMBER: _ClassVar[int]
-    SIZE_FIELD_NUMBER: _ClassVar[int]
-    CONTENT_ID_FIELD_NUMBER: _ClassVar[int]
-    offset: int
-    data: bytes
-    size: int
-    content_id: str
-    def __init__(self, offset: _Optional[int] = ..., data: _Optional[bytes] = ..., size: _Optional[int] = ..., content_id: _Optional[str] = ...) -> None: ...

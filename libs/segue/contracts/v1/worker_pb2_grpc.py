@@ -56,11 +56,6 @@ class WorkerStub:
                 request_serializer=segue_dot_v1_dot_worker__pb2.DrainRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_worker__pb2.DrainResponse.FromString,
                 _registered_method=True)
-        self.FetchChunk = channel.unary_stream(
-                '/segue.v1.Worker/FetchChunk',
-                request_serializer=segue_dot_v1_dot_worker__pb2.FetchChunkRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_worker__pb2.FetchChunkResponse.FromString,
-                _registered_method=True)
 
 
 class WorkerServicer:
@@ -99,15 +94,6 @@ class WorkerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def FetchChunk(self, request, context):
-        """Streams a chunk object from this worker's RAM or SSD tier. The caller must verify it against its content id. Fails
-        with NOT_FOUND if it is not cached here, FAILED_PRECONDITION for a wrong epoch, and RESOURCE_EXHAUSTED if too many
-        transfers are running.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_WorkerServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -130,11 +116,6 @@ def add_WorkerServicer_to_server(servicer, server):
                     servicer.Drain,
                     request_deserializer=segue_dot_v1_dot_worker__pb2.DrainRequest.FromString,
                     response_serializer=segue_dot_v1_dot_worker__pb2.DrainResponse.SerializeToString,
-            ),
-            'FetchChunk': grpc.unary_stream_rpc_method_handler(
-                    servicer.FetchChunk,
-                    request_deserializer=segue_dot_v1_dot_worker__pb2.FetchChunkRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_worker__pb2.FetchChunkResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -246,33 +227,6 @@ class Worker:
             '/segue.v1.Worker/Drain',
             segue_dot_v1_dot_worker__pb2.DrainRequest.SerializeToString,
             segue_dot_v1_dot_worker__pb2.DrainResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def FetchChunk(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/segue.v1.Worker/FetchChunk',
-            segue_dot_v1_dot_worker__pb2.FetchChunkRequest.SerializeToString,
-            segue_dot_v1_dot_worker__pb2.FetchChunkResponse.FromString,
             options,
             channel_credentials,
             insecure,

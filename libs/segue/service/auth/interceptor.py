@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import inspect
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
@@ -57,27 +57,32 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-
         """Wrap a servicer's method, which either yields its responses or returns one."""
 
         async def generator(request: Any, context: Any) -> AsyncIterator[Any]:
-            role = self._authorize(method, context)
+            role = self._authorize_call(method, context)
             async with aclosing(behavior(request, context)) as responses:
                 async for response in responses:
                     yield _visible_part(response, role)
 
         async def coroutine(request: Any, context: Any) -> Any:
-            role = self._authorize(method, context)
+            role = self._authorize_call(method, context)
             return _visible_part(await behavior(request, context), role)
 
         return generator if inspect.isasyncgenfunction(behavior) else coroutine
 
-    def _authorize(self, method: str, context: Any) -> Role:
-        """Return the caller's role, or raise `AccessDeniedError`."""
+    def _authorize_call(self, method: str, context: Any) -> Role:
         name = b",".join(context.auth_context().get("x509_common_name", ())).decode(errors="replace")
-        allowed = ALLOWED_ROLES.get(method, set())
+        return self.authorize(method.removeprefix("/"), ALLOWED_ROLES.get(method, set()), name, context.peer())
+
+    def authorize(self, method: str, allowed: Collection[Role], name: str, peer: str) -> Role:
+        """Return the role of a caller at the address `peer`, whose certificate has the Common Name `name`.
+
+        Raises:
+            AccessDeniedError: If the role is not allowed. The refusal is logged and counted under `method`.
+        """
         if name in allowed:
             return Role(name)
-        method = method.removeprefix("/")
         role = name if name in set(Role) else "unknown"  # Label values must be bounded.
         self.counters[method, role].denied += 1
-        log.warning("call denied", method=method, role=role, common_name=repr(name), peer=context.peer())
+        log.warning("call denied", method=method, role=role, common_name=repr(name), peer=peer)
         remedy = f"use one for {' or '.join(sorted(allowed))}" if allowed else "list it in libs/segue/service/access.py"
         raise AccessDeniedError(f"a certificate for {name!r} may not call {method}", remedy=remedy)
 

@@ -11,7 +11,7 @@ SIGTERM and the `Drain` RPC both call `Drainer.drain`. It takes these steps:
 The code expresses these times in margins. One margin is 2.5 s, or a tenth of the grace period if that is less.
 
 The drain ends early when no request or upload is left, no next turn is expected, and peers have stopped fetching KV
-cache or have had `_MAX_PEER_WAIT_S` for it. The engine, heartbeats and `FetchChunk` work until the drain ends.
+cache or have had `_MAX_PEER_WAIT_S` for it. The engine, heartbeats and the peer port work until the drain ends.
 """
 
 from __future__ import annotations
@@ -19,15 +19,14 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from segue.service.logs import get_logger
 from segue.supervision import shield, spawn
 from segue_worker.endpoint.interpreter import Interpreter
 from segue_worker.endpoint.registration import Registration
-from segue_worker.kv_transfer.base import Checkpointer
+from segue_worker.kv_transfer.base import Checkpointer, ChunkServer
 
 log = get_logger(__name__)
 
@@ -66,6 +65,7 @@ class Drainer:
     Args:
         interpreter: Runs the assignments, and stops accepting new work when the drain starts.
         checkpointer: Uploads the KV cache.
+        peer_server: Sends KV cache to the workers that take over.
         registration: The worker's entry in the catalog, which is removed last.
         default_grace_s: The grace period if the first caller gives none.
         on_start: Awaited as soon as the worker has stopped accepting new work.
@@ -81,6 +81,7 @@ class Drainer:
         self,
         interpreter: Interpreter,
         checkpointer: Checkpointer,
+        peer_server: ChunkServer,
         registration: Registration,
         default_grace_s: float,
         on_start: Callable[[], Awaitable[None]] | None = None,
@@ -89,16 +90,15 @@ class Drainer:
         self.next_turn_s = _NEXT_TURN_S
         self._interpreter = interpreter
         self._checkpointer = checkpointer
+        self._peer_server = peer_server
         self._registration = registration
         self._default_grace_s = default_grace_s
         self._on_start = on_start
         self._task: asyncio.Task[DrainResult] | None = None
         self._margin_s = _MAX_MARGIN_S
-        self._fetches = 0  # The objects that peers are fetching now.
 
         # These times are monotonic seconds.
         self._deadline = math.inf
-        self._last_fetch = -math.inf
         self._last_request = -math.inf
 
     async def drain(self, grace_s: float | None = None) -> DrainResult:
@@ -118,17 +118,6 @@ class Drainer:
             self._task = spawn(self._run(), name="drain")
         return await shield(self._task)
 
-    @contextmanager
-    def serving_peer(self) -> Iterator[None]:
-        """Keep a drain from ending early while a peer fetches an object."""
-        self._fetches += 1
-        try:
-            yield
-        finally:
-            self._fetches -= 1
-            if self._task is not None:
-                self._last_fetch = time.monotonic()
-
     async def aclose(self) -> None:
         """Abort a running drain."""
         if self._task is not None:
@@ -136,6 +125,7 @@ class Drainer:
             await asyncio.wait({self._task})
 
     async def _run(self) -> DrainResult:
+        started_at = time.monotonic()
         self._interpreter.drain()
         self._checkpointer.begin_drain()
         if self._on_start is not None:
@@ -150,7 +140,7 @@ class Drainer:
         unpublished = await self._flush()
 
         leave_at = time.monotonic() + _MAX_PEER_WAIT_S
-        await self._wait(lambda: self._peers_have_left() or time.monotonic() >= leave_at, _UPLOADS_END)
+        await self._wait(lambda: self._peers_have_left(started_at) or time.monotonic() >= leave_at, _UPLOADS_END)
         await self._registration.deregister(max(_MIN_DEREGISTER_S, self._seconds_until(_DEREGISTRATION_END)))
         log.info("drained", cancelled=cancelled, unpublished=unpublished)
         return DrainResult(cancelled, unpublished)
@@ -167,8 +157,10 @@ class Drainer:
             return False
         return time.monotonic() >= self._last_request + self.linger_s
 
-    def _peers_have_left(self) -> bool:
-        return not self._fetches and time.monotonic() >= self._last_fetch + self.linger_s
+    def _peers_have_left(self, drain_started_at: float) -> bool:
+        """Return whether no peer has fetched during the drain, or none for `linger_s`."""
+        idle_since = self._peer_server.idle_since
+        return idle_since < drain_started_at or time.monotonic() >= idle_since + self.linger_s
 
     async def _flush(self) -> int:
         """Upload for as long as the deadline allows, and return the number of chunks that are not durable."""

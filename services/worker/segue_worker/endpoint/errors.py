@@ -28,34 +28,6 @@ class InvalidRequestError(ServiceError):
     code = grpc.StatusCode.INVALID_ARGUMENT
 
 
-class StaleEpochError(ServiceError):
-    """The caller addressed a different process of this worker, usually one from before a restart."""
-
-    code = grpc.StatusCode.FAILED_PRECONDITION
-
-    def __init__(self, requested: int, epoch: int) -> None:
-        super().__init__(
-            f"the request is for epoch {requested}, but this process has epoch {epoch}",
-            remedy="read the worker's epoch from the endpoint map again",
-            values={"epoch": epoch},
-        )
-
-
-class ChunkMissingError(ServiceError):
-    """The requested chunk object is in neither RAM nor the SSD tier."""
-
-    code = grpc.StatusCode.NOT_FOUND
-
-
-class TooManyPeerStreamsError(ServiceError):
-    """The worker is already sending its maximum number of chunk objects to peers."""
-
-    code = grpc.StatusCode.RESOURCE_EXHAUSTED
-
-    def __init__(self, detail: str) -> None:
-        super().__init__(f"busy: {detail}", remedy="use another source, or retry shortly", values={}, retry_after_s=0.1)
-
-
 class NotReadyError(ServiceError):
     """The worker is still warming up or registering."""
 

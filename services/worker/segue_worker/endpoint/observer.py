@@ -49,7 +49,7 @@ class Observer:
     """A read-only view of the state machine, the engine and storage.
 
     Attributes:
-        address: The HOST:PORT advertised to routers and peers. Empty until the gRPC server is bound.
+        address: The HOST:PORT advertised to routers. Empty until the gRPC server is bound.
     """
 
     def __init__(
@@ -83,6 +83,7 @@ class Observer:
             models=(self.info.model.fingerprint,),
             capacity_pages=self._engine.stats().largest_group.total,
             volume_id=self._storage.volume_id,
+            peer_port=self._storage.peer_port,
             bundle=self._bundle.digest if self._bundle else "",
             tokenizer=self._machine.tokenizer,
             aliases=self._bundle.aliases if self._bundle else (),

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import AsyncIterator
-from contextlib import aclosing
 from dataclasses import replace
 from typing import Any
 
@@ -20,12 +19,10 @@ from segue.protocol.messages import AssignmentId, Candidate, GenerationRequest, 
 from segue.protocol.wire.convert import from_proto, unknown_field
 from segue_worker.endpoint.drain import Drainer
 from segue_worker.endpoint.errors import DeclinedError, NotReadyError
-from segue_worker.endpoint.fetching import fetch_chunk
 from segue_worker.endpoint.interpreter import Interpreter
 from segue_worker.endpoint.observer import Observer
 from segue_worker.endpoint.sinks import StreamSink
 from segue_worker.endpoint.validation import validate_request
-from segue_worker.kv_transfer.base import ChunkServer
 
 _DEFAULT_DEADLINE_MS = 600_000
 _DEFAULT_TENANT_SALT = "00" * 32
@@ -35,11 +32,10 @@ _RETRY_AFTER_S = 1.0
 class WorkerServicer(worker_pb2_grpc.WorkerServicer):
     """Implements the methods documented in worker.proto. An interceptor turns each ServiceError into a gRPC status."""
 
-    def __init__(self, interpreter: Interpreter, observer: Observer, drainer: Drainer, chunks: ChunkServer) -> None:
+    def __init__(self, interpreter: Interpreter, observer: Observer, drainer: Drainer) -> None:
         self._interpreter = interpreter
         self._observer = observer
         self._drainer = drainer
-        self._chunks = chunks
         # The state machine groups assignments by tunnel id. Direct calls use negative ids, which no tunnel has.
         self._call_ids = itertools.count(-1, -1)
 
@@ -71,12 +67,6 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         self._require_registration()
         result = await self._drainer.drain(request.grace_ms / 1e3 if request.grace_ms else None)
         return pb.DrainResponse(clean=result.clean, cancelled=result.cancelled, unpublished=result.unpublished)
-
-    async def FetchChunk(self, request: pb.FetchChunkRequest, context: Any) -> AsyncIterator[bytes]:
-        with self._drainer.serving_peer():
-            async with aclosing(fetch_chunk(request, self._interpreter.machine.epoch, self._chunks)) as pieces:
-                async for piece in pieces:
-                    yield piece
 
     def _require_registration(self) -> None:
         if not self._interpreter.machine.epoch:  # The epoch is 0 until the catalog has given one.

@@ -7,10 +7,11 @@ loop and must not block it.
     restorer             `restore.manager`        An admitted request has a stored prefix.
     checkpointer         `endpoint.interpreter`   A request is admitted, or the engine completes a chunk.
                          `endpoint.drain`         The worker is about to leave.
-    peer_server          `endpoint.fetching`      Another worker asks for an object.
+    peer_server          `worker`                 The catalog has given the worker its epoch.
+                         `endpoint.drain`         The worker is about to leave.
     journal              `endpoint.observer`      A heartbeat is due. It also reads the disk usage and the costs.
 
-`endpoint` is the package that serves routers and peers. The journal is the record of which objects RAM and the SSD
+`endpoint` is the package that serves routers. The journal is the record of which objects RAM and the SSD
 hold, from which routers learn where a prefix is cached.
 """
 
@@ -18,11 +19,10 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from segue.contracts.v1 import worker_pb2
 from segue.protocol.messages import AssignmentId, GenerationRequest, HeldObjects, Tier, TierCost
 from segue_worker.engines.base import CheckpointRange, ChunkLoad
 
@@ -211,20 +211,18 @@ class DiskUsage:
     cap: int
 
 
-class StreamLimitError(RuntimeError):
-    """The maximum number of objects is already being sent to peers."""
-
-
 class ChunkServer(Protocol):
-    """Sends locally cached objects to other workers."""
+    """Sends locally cached objects to other workers, on its own threads.
 
-    def stream(self, request: worker_pb2.FetchChunkRequest) -> AsyncGenerator[bytes, None]:
-        """Yield an object as serialized `FetchChunkResponse`s, each with at most 1 MiB of it.
+    Attributes:
+        epoch: The epoch that requests must name. While it is 0, all are refused, because purges may be pending.
+    """
 
-        Raises:
-            KeyError: If the object is not cached here.
-            StreamLimitError: If too many objects are being sent.
-        """
+    epoch: int
+
+    @property
+    def idle_since(self) -> float:
+        """When the last transfer ended, in monotonic seconds. It is infinite while one is running or waiting."""
         ...
 
 
@@ -284,6 +282,11 @@ class KVStorage(Protocol):
 
     @property
     def peer_server(self) -> ChunkServer: ...
+
+    @property
+    def peer_port(self) -> int:
+        """The port on which `peer_server` answers, or 0 if nothing is stored."""
+        ...
 
     @property
     def journal(self) -> Journal: ...

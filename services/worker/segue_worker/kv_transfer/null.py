@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
+import math
+from collections.abc import Callable, Sequence
 
-from segue.contracts.v1 import worker_pb2
 from segue.protocol.messages import GenerationRequest, TierCost
 from segue_worker.engines.base import CheckpointRange, KVConnector
 from segue_worker.kv_transfer.base import (
@@ -24,6 +24,7 @@ class NullStorage:
     """Storage without tiers: restores find nothing, and checkpoints are dropped at once."""
 
     volume_id = ""  # There is no SSD directory to identify.
+    peer_port = 0
     eraser = None  # A purge has nothing to delete here.
 
     def __init__(self, engine: KVConnector) -> None:
@@ -70,9 +71,8 @@ class _NullCheckpointer:
 
 
 class _NullChunkServer:
-    async def stream(self, request: worker_pb2.FetchChunkRequest) -> AsyncGenerator[bytes, None]:
-        raise KeyError(request.hash)
-        yield b""  # Never reached, but makes this method a generator.
+    epoch = 0
+    idle_since = -math.inf
 
 
 class _NullJournal:

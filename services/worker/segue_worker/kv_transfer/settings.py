@@ -136,6 +136,7 @@ class StorageSettings:
         s3: The object store and bucket.
         ssd: The SSD tier, or None to run without one.
         worker_id: The worker's own id, so that it does not treat itself as a peer.
+        peer_listen: The HOST:PORT on which it serves its peers.
         ram_bytes: Capacity of the RAM tier. With 0, restores and peers do not use it.
         write_buffer_bytes: RAM in which captured objects can wait for the SSD and S3, however low `ram_bytes` is.
         catalog_timeout_s: Time limit for one catalog call.
@@ -145,6 +146,7 @@ class StorageSettings:
     s3: S3Config
     ssd: SsdSettings | None
     worker_id: str = ""
+    peer_listen: str = "127.0.0.1:0"
     ram_bytes: int = 0
     write_buffer_bytes: int = _MIN_BUFFER_BYTES
     catalog_timeout_s: float = 3.0
@@ -240,6 +242,7 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
         s3=to_s3_config(settings),
         ssd=ssd,
         worker_id=worker_id,
+        peer_listen=f"{settings.listen.rpartition(':')[0]}:{settings.peer_port}",
         startup_wait_s=settings.startup_wait_s,
         write_buffer_bytes=max(_MIN_BUFFER_BYTES, checkpoint.capture_threads * checkpoint_bytes + dense_bytes),
         restore=restore,

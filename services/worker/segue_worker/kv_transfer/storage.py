@@ -13,6 +13,8 @@ import grpc
 
 from segue.continuation.layout import Layout
 from segue.protocol.messages import PrefillCost, TierCost
+from segue.service.auth.interceptor import AccessInterceptor
+from segue.service.auth.tls_files import TlsFiles
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.metrics import Metrics
@@ -29,6 +31,7 @@ from segue_worker.kv_transfer.restore.restorer import ChunkRestorer
 from segue_worker.kv_transfer.settings import StorageSettings
 from segue_worker.kv_transfer.tiers.errors import TierError
 from segue_worker.kv_transfer.tiers.local.journal import TierJournal
+from segue_worker.kv_transfer.tiers.peer.listener import PeerListener
 from segue_worker.kv_transfer.tiers.peer.server import PeerServer
 from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from segue_worker.kv_transfer.tiers.tier_set import TierSet, open_tiers
@@ -61,6 +64,7 @@ class Storage:
         layout: Layout,
         prefill: Callable[[], Sequence[PrefillCost]],
         tiers: TierSet,
+        listener: PeerListener,
         catalog: CatalogClient,
         counts: StorageCounts,
     ) -> None:
@@ -85,7 +89,9 @@ class Storage:
         self.restorer = ChunkRestorer(engine, layout, tiers, self._reads, self._costs, on_restored=self._on_restored)
         ssd_path = None if settings.ssd is None else settings.ssd.path
         self.eraser = Eraser(tiers.local, ssd_path, self.checkpointer, self._reads)
-        self.peer_server = PeerServer(tiers.local.tiers, counts.peer_server)
+        self.peer_server = listener.chunks
+        self.peer_port = listener.port
+        self._listener = listener
         self._tasks = [
             spawn(tiers.peers.run(catalog), name="peer discovery"),
             spawn(tiers.measure_store(), name="object store probe"),
@@ -130,7 +136,8 @@ class Storage:
         await self.checkpointer.aclose()
         await self.restorer.aclose()
         await self._reads.aclose()
-        await self.peer_server.aclose()
+        self._listener.close()
+        self.peer_server.close()
         self.eraser.close()
         for task in self._tasks:
             task.cancel()
@@ -150,7 +157,8 @@ async def open_storage(
     layout: Layout,
     catalog: grpc.aio.Channel,
     prefill: Callable[[], Sequence[PrefillCost]],
-    open_peer: Callable[[str], grpc.aio.Channel],
+    tls: TlsFiles | None,
+    access: AccessInterceptor | None = None,
 ) -> Storage:
     """Open the tiers and start the background tasks on the running event loop.
 
@@ -161,10 +169,11 @@ async def open_storage(
         layout: The layer groups of that KV cache.
         catalog: A channel to the catalog. The caller closes it after the storage.
         prefill: Returns the engine's current prefill costs, with which restores compete.
-        open_peer: Opens a channel to another worker's HOST:PORT.
+        tls: The files for mutual TLS with peers, or None for plaintext.
+        access: The service's check of roles, whose metrics then include refused peers.
 
     Raises:
-        StartError: If the bucket, the SSD directory or the host memory is unusable.
+        StartError: If the bucket, the SSD directory, the host memory or the peer port is unusable.
     """
     size = settings.host_memory_bytes(layout)
     log.info(
@@ -179,7 +188,13 @@ async def open_storage(
     counts = StorageCounts()
     client = CatalogClient(catalog, settings.catalog_timeout_s)
     try:
-        tiers = await open_tiers(settings, memory, TierJournal(layout, fingerprint), counts.local_cache, open_peer)
+        tiers = await open_tiers(settings, memory, TierJournal(layout, fingerprint), counts.local_cache, tls)
     except TierError as error:
         raise StorageError(error.message, remedy=error.remedy) from error
-    return Storage(settings, engine, layout, prefill, tiers, client, counts)
+    peer_server = PeerServer(tiers.local.tiers, counts.peer_server)
+    try:
+        listener = PeerListener(settings.peer_listen, peer_server, tls, access or AccessInterceptor())
+    except StartError:
+        await tiers.aclose()
+        raise
+    return Storage(settings, engine, layout, prefill, tiers, listener, client, counts)

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
-from segue.contracts.v1 import worker_pb2
 from segue.protocol.messages import LONG_CONVERSATION_TOKENS, DeclineReason, ResultStatus, Tier
 from segue_worker.controller.state import Phase
 from segue_worker.endpoint import drain
+from segue_worker.kv_transfer import null
+from segue_worker.kv_transfer.metrics import PeerServerCounts
+from segue_worker.kv_transfer.tiers.peer.server import PeerServer
 from tests.services.worker.harness import connect, running
+from tests.services.worker.kv_transfer.tiers.support.memory import commit, new_ram
+from tests.services.worker.kv_transfer.tiers.support.samples import sample
 from tests.support.polling import until
 
 PROMPT = tuple(range(100, 140))
@@ -72,25 +75,22 @@ async def test_a_cancelled_prefetch_ends_after_its_pages_and_prefix_are_advertis
         await worker.wait_idle()
 
 
-async def test_the_worker_stays_registered_while_a_peer_fetches() -> None:
-    may_finish = asyncio.Event()
-
-    async def stream(_request: object) -> AsyncGenerator[worker_pb2.FetchChunkResponse, None]:
-        yield worker_pb2.FetchChunkResponse(data=b"a", size=2)
-        await may_finish.wait()
-        yield worker_pb2.FetchChunkResponse(offset=1, data=b"b", size=2)
+async def test_the_worker_stays_registered_while_a_peer_fetches(monkeypatch: pytest.MonkeyPatch) -> None:
+    ram = new_ram()
+    encoded = sample(seed=0).encoded
+    commit(ram, encoded).release()
+    peer_server = PeerServer([ram], PeerServerCounts())
+    monkeypatch.setattr(null, "_NullChunkServer", lambda: peer_server)
 
     async with running(heartbeat_s=0.02) as worker, connect(worker) as router:
         router.elect()
-        worker.storage.peer_server.stream = stream
-        fetch = worker.stub.FetchChunk(worker_pb2.FetchChunkRequest())
-        assert (await fetch.read()).data == b"a"
+        fetch = peer_server.stream(encoded.key, worker.machine.epoch)
+        assert next(fetch).object_size == encoded.size
         draining = asyncio.create_task(worker.drainer.drain(GRACE_S))
         for _ in range(3):
             await router.next_heartbeat(lambda heartbeat: heartbeat.draining)
         assert not worker.registration.deregistrations
-        may_finish.set()
-        assert (await fetch.read()).data == b"b"
+        fetch.close()
         assert (await draining).clean and worker.registration.deregistrations == 1
 
 
@@ -113,15 +113,15 @@ async def time_drain(
     )
     checkpointer = Mock(begin_drain=lambda: record("uploads"), drain=AsyncMock(return_value=0))
     registration = Mock(deregister=AsyncMock(side_effect=lambda _timeout_s: record("exit")))
-    drainer = drain.Drainer(interpreter, checkpointer, registration, grace_s)
+    peer_server = Mock(idle_since=-1.0)
+    drainer = drain.Drainer(interpreter, checkpointer, peer_server, registration, grace_s)
 
     async def sleep(_seconds: float) -> None:
         nonlocal now_s
         now_s += 0.25
         interpreter.idle = now_s > requests_leave_s
         if peers_keep_fetching:
-            with drainer.serving_peer():
-                pass
+            peer_server.idle_since = now_s
         await asyncio.sleep(0)
 
     monkeypatch.setattr(drain, "time", Mock(monotonic=lambda: now_s))

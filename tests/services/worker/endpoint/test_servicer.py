@@ -1,4 +1,4 @@
-"""The direct gRPC methods: Generate, Describe, FetchChunk and Drain."""
+"""The direct gRPC methods: Generate, Describe and Drain."""
 
 from __future__ import annotations
 
@@ -91,14 +91,6 @@ async def test_describe_reports_identity_cached_prefixes_and_assignments() -> No
 @pytest.mark.parametrize(("address", "family"), [("10.0.0.1:1", "ipv4"), ("[::1]:1", "ipv6"), ("host:1", "ipv4")])
 def test_address_family(address: str, family: str) -> None:
     assert address_family(address) == family
-
-
-@pytest.mark.parametrize(
-    ("epoch", "code"), [(EPOCH - 1, grpc.StatusCode.FAILED_PRECONDITION), (EPOCH, grpc.StatusCode.NOT_FOUND)]
-)
-async def test_fetch_chunk_reports_a_stale_epoch_or_a_missing_object(epoch: int, code: grpc.StatusCode) -> None:
-    async with running() as worker:
-        assert await worker.stub.FetchChunk(worker_pb2.FetchChunkRequest(epoch=epoch, hash="aa" * 32)).code() is code
 
 
 async def test_drain_finishes_running_requests_and_declines_new_ones() -> None:

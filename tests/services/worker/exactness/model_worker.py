@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -245,7 +245,7 @@ async def serve(
                 layout=description.layout,
                 catalog=channel,
                 prefill=engine.prefill_costs,
-                open_peer=partial(open_channel, transport=Transport()),
+                tls=None,
             )
             if not measure_costs:
                 fix_tier_order(storage)

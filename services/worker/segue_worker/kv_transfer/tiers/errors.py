@@ -57,7 +57,7 @@ class TierTimeoutError(TierError):
 
 
 class AccessRefusedError(TierError):
-    """The object store rejected the credentials or denied the request."""
+    """The object store or peer rejected the credentials or denied the request."""
 
     reason = "access_refused"
 

@@ -24,16 +24,14 @@ To add a tier:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-import grpc
-
 from segue.continuation.layout import Group
 from segue.continuation.object_format import ObjectMetadata
 from segue.protocol.messages import Tier
+from segue.service.auth.tls_files import TlsFiles
 from segue.service.metrics import Metrics
 from segue.service.startup import wait_for_dependency
 from segue.token_ids import TokenIds
@@ -168,7 +166,7 @@ class TierSet:
 
     async def aclose(self) -> None:
         """Finish queued cache writes and close all tiers."""
-        await self.peers.client.aclose()
+        self.peers.client.close()
         await asyncio.to_thread(self.local.close)
         await asyncio.to_thread(self.store.close)
 
@@ -178,7 +176,7 @@ async def open_tiers(
     memory: memoryview,
     journal: TierJournal,
     cache_counts: LocalCacheCounts,
-    open_peer: Callable[[str], grpc.aio.Channel],
+    tls: TlsFiles | None,
 ) -> TierSet:
     """Open the configured tiers and take a first measurement of their latency. The object store may be down.
 
@@ -187,7 +185,7 @@ async def open_tiers(
         memory: The engine's host memory, which becomes the RAM tier.
         journal: Records which objects enter and leave RAM and the SSD, for heartbeats to report.
         cache_counts: The metrics of writes to the SSD.
-        open_peer: Opens a channel to another worker's HOST:PORT.
+        tls: The files for mutual TLS with peers, or None for plaintext.
 
     Raises:
         TierError: If the object store's settings are wrong, or the SSD directory is unusable.
@@ -217,5 +215,5 @@ async def open_tiers(
     except TierError:
         await asyncio.to_thread(store.close)
         raise
-    peers = PeerDirectory(PeerClient(open_peer), settings.worker_id)
+    peers = PeerDirectory(PeerClient(tls), settings.worker_id)
     return TierSet(local, peers, store)

@@ -72,10 +72,14 @@ class StorageWorker:
         assert restore.waiting == restore.fetch_bytes == restore.hedging == 0
         assert all(tier.occupancy().readers == 0 for tier in (self.ram, self.ssd) if tier)
 
-    async def register(self, address: str = "127.0.0.1:1") -> int:
+    async def register(self, peer_port: int = 0) -> int:
         """Register the worker and return its epoch."""
         endpoint = registration_pb2.Endpoint(
-            worker=self.folder.name, address=address, family="ipv4", volume_id=self.storage.volume_id
+            worker=self.folder.name,
+            address="127.0.0.1:1",
+            family="ipv4",
+            volume_id=self.storage.volume_id,
+            peer_port=peer_port or self.storage.peer_port,
         )
         return (await self.catalog.Register(self.model.registration(endpoint), timeout=TIMEOUT_S)).epoch
 
@@ -220,7 +224,7 @@ async def open_worker(
             layout=model.layout,
             catalog=channel,
             prefill=prefill.copy,
-            open_peer=connect,
+            tls=None,
         )
     if not measure_costs:
         fix_tier_order(storage)

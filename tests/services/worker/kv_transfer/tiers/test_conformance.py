@@ -1,4 +1,4 @@
-"""The contract in `tiers.base`, checked on every source: the SSD, a gRPC peer and a real S3 server."""
+"""The contract in `tiers.base`, checked on every source: the SSD, a peer and a real S3 server."""
 
 from __future__ import annotations
 

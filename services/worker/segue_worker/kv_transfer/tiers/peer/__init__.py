@@ -1,5 +1,8 @@
 """The peer tier: KV cache in the RAM or on the SSD of another worker.
 
-`directory` finds the worker to read from, and `client` reads from it. `server` answers the reads of other workers.
-`pieces` encodes and decodes the messages between the two.
+    the reading worker                              the sending worker
+    directory --> client --> connections == HTTP ==> listener --> server --> RAM or SSD
+
+`directory` finds the worker to read from, and `protocol` defines the requests. Both ends move the bytes on threads, so
+a transfer takes no time from the event loop that carries the tokens.
 """

@@ -30,6 +30,7 @@ log = get_logger(__name__)
 
 _PROBES_PER_ROUND = 4
 _PROBE_RETRY_S = 1.0
+_FAILED_PROBES_UNTIL_WARNING = 10  # A few fail whenever workers come and go.
 
 
 class PeerDirectory:
@@ -67,11 +68,13 @@ class PeerDirectory:
     def _on_endpoint_map(self, endpoint_map: registration_pb2.EndpointMap) -> None:
         listed: dict[str, Peer] = {}
         for endpoint in endpoint_map.endpoints:
-            if endpoint.worker == self._own_id:
+            if endpoint.worker == self._own_id or not endpoint.peer_port:
                 continue
+            host, _, _ = endpoint.address.rpartition(":")
+            address = f"{host}:{endpoint.peer_port}"
             peer = self._peers.get(endpoint.worker)
-            if peer is None or (peer.address, peer.epoch) != (endpoint.address, endpoint.epoch):
-                peer = self.client.peer(endpoint.address, endpoint.epoch)
+            if peer is None or (peer.address, peer.epoch) != (address, endpoint.epoch):
+                peer = self.client.peer(address, endpoint.epoch)
             listed[endpoint.worker] = peer
 
         # Keep the workers that have left the map, each until the time that was set when it first went missing.
@@ -90,13 +93,16 @@ class PeerDirectory:
     async def _measure(self) -> None:
         """Probe random peers until the meter that all peers share has a sample, from a probe or from a real read."""
         await self._peer_found.wait()
+        failures = 0
         while not self.client.meter.estimate().samples:
             peers = list(self._peers.values())
             for peer in random.sample(peers, min(len(peers), _PROBES_PER_ROUND)):
                 try:
                     await self.client.probe(peer)
                 except TierError as error:
-                    log.debug("peer latency probe failed", peer=peer.address, error=error.message)
+                    failures += 1
+                    log_failure = log.warning if failures == _FAILED_PROBES_UNTIL_WARNING else log.debug
+                    log_failure("cannot read from any peer yet", peer=peer.address, error=error)
                 else:
                     return
             await asyncio.sleep(_PROBE_RETRY_S)

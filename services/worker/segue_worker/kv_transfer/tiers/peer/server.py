@@ -1,55 +1,61 @@
-"""Streams KV cache objects from this worker's RAM and SSD to other workers, for the `FetchChunk` RPC.
+"""Lends KV cache objects from this worker's RAM and SSD to the `listener`'s threads, which send them to other workers.
 
-An object is sent in pieces of up to 1 MiB, and is protected from eviction for the whole stream. An object in RAM is
-sent from the event loop, because copying a piece takes no longer than handing it to a thread. Files are read on
-threads. A cancelled stream does not wait for its thread, so a hung disk holds up nothing else.
+An object is protected from eviction for its whole stream. One in RAM is sent from where it lies. Files are read on
+other threads, which a stream can leave behind, so that a hung disk does not use up the streams.
 
-This side does not verify what it sends. A receiver that gets corrupt bytes calls again with `verify` set, and this side
-then checks its file and drops it if necessary.
+This side does not verify what it sends. A receiver that gets corrupt bytes reports that, and `verify` then checks the
+file.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Generator, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+import itertools
+import math
+import threading
+import time
+from collections.abc import Generator, Iterator, Sequence
+from concurrent.futures import CancelledError, Future
+from contextlib import closing, contextmanager
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from segue.continuation.keys import ObjectKey
-from segue.contracts.v1 import worker_pb2 as pb
 from segue_worker.daemon_executor import DaemonExecutor
-from segue_worker.kv_transfer.base import StreamLimitError
 from segue_worker.kv_transfer.metrics import PeerServerCounts
-from segue_worker.kv_transfer.tiers.errors import TierError
+from segue_worker.kv_transfer.tiers.base import ANY_CONTENT
+from segue_worker.kv_transfer.tiers.errors import BusyPeerError, MissingObjectError, StaleEpochError, TierError
 from segue_worker.kv_transfer.tiers.local.ram import RamTier
-from segue_worker.kv_transfer.tiers.peer.pieces import PIECE_BYTES, encode_piece
+from segue_worker.kv_transfer.tiers.peer.protocol import BLOCK_BYTES, SILENCE_S
 from segue_worker.kv_transfer.tiers.ssd.direct_io import aligned_buffer
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
+
+T = TypeVar("T")
 
 _MAX_STREAMS = 64
 """Lets four peers restore at the highest default `fetch_concurrency`."""
 _MAX_WAITING_PER_STREAM = 4
 _WAIT_S = 3.0
-"""How long a request may wait for a stream. It must be less than `client.SILENCE_S`, after which the peer gives up."""
-_THREADS = 8
+"""How long a request may wait for a stream. It must be less than `SILENCE_S`, after which the peer gives up."""
+_DISK_THREADS = 8
 
 
-class _Piece(NamedTuple):
-    """A serialized `FetchChunkResponse`, and the number of the object's bytes in it."""
+class Block(NamedTuple):
+    """The next bytes of an object, which stay valid until the following block is requested."""
 
-    response: bytes
-    data_bytes: int
+    data: memoryview
+    object_size: int
+    content_id: str
 
 
 class PeerServer:
-    """The `ChunkServer` for real tiers. Use it on the event loop only.
+    """The `ChunkServer` for real tiers. It is thread-safe, and `stream` and `verify` block.
 
     Args:
         tiers: The tiers to search, in order.
         counts: The metrics to update.
         max_streams: The most objects that are sent at once.
         wait_s: How long further requests wait before they are refused. This worker may be their only source.
+        disk_timeout_s: How long a stream waits for the disk.
 
     Attributes:
         waiting: The number of requests that are waiting for a stream.
@@ -61,112 +67,134 @@ class PeerServer:
         counts: PeerServerCounts,
         max_streams: int = _MAX_STREAMS,
         wait_s: float = _WAIT_S,
+        disk_timeout_s: float = SILENCE_S,
     ) -> None:
         self.counts = counts
+        self.epoch = 0
         self.waiting = 0
         self._tiers = tiers
         self._max_streams = max_streams
         self._wait_s = wait_s
-        self._slots = asyncio.Semaphore(max_streams)
-        self._executor = DaemonExecutor(_THREADS, "peer-server")
+        self._disk_timeout_s = disk_timeout_s
+        self._last_stream_ended_at = -math.inf
+        self._stream_ended = threading.Condition()  # Its lock also guards the counts.
+        self._disk = DaemonExecutor(_DISK_THREADS, "peer-disk")
 
-    async def stream(self, request: pb.FetchChunkRequest) -> AsyncGenerator[bytes, None]:
-        """Yield an object as serialized responses. An empty content id matches any copy.
+    @property
+    def idle_since(self) -> float:
+        with self._stream_ended:
+            return math.inf if self.counts.streams or self.waiting else self._last_stream_ended_at
 
-        If the request has `verify` set, yield nothing, and only check the object's files.
+    def stream(self, wanted: ObjectKey, epoch: int) -> Generator[Block, None, None]:
+        """Yield an object in one or more blocks. The caller must close the generator.
 
         Raises:
-            KeyError: If the object is not cached here, or its file cannot be read.
-            StreamLimitError: If too many objects are being sent.
+            StaleEpochError: If `epoch` is not this process's.
+            MissingObjectError: If the object is not cached here, or its file cannot be read.
+            BusyPeerError: If too many objects are being sent.
         """
-        self._find(request)  # Called only for its `KeyError`, so that a request for a missing object does not wait.
-        async with self._slot():
-            if request.verify:
-                await self._verify(request)
-                return
-            tier, key = self._find(request)[0]  # The copies may have changed during the wait.
-            pieces = _from_ram(tier, key) if isinstance(tier, RamTier) else self._from_ssd(tier, key)
-            async with aclosing(pieces):
-                async for piece in pieces:
-                    yield piece.response
-                    self.counts.served_bytes += piece.data_bytes
+        self._find(wanted, epoch)  # Called only for its errors, so that a request that must fail does not wait.
+        with self._slot():
+            tier, key = self._find(wanted, epoch)[0]  # The copies may have changed during the wait.
+            blocks = _from_ram(tier, key) if isinstance(tier, RamTier) else self._from_ssd(tier, key)
+            with closing(blocks):
+                for block in blocks:
+                    with self._stream_ended:
+                        self.counts.served_bytes += block.data.nbytes
+                    yield block
 
-    async def aclose(self) -> None:
-        """Stop the threads."""
-        self._executor.shutdown()
+    def verify(self, wanted: ObjectKey, epoch: int) -> None:
+        """Hash an object's files, and drop the corrupt ones. This raises the same errors as `stream`."""
+        copies = self._find(wanted, epoch)
+        with self._slot():
+            for tier, key in copies:
+                if isinstance(tier, SsdTier):
+                    self._wait_for_disk(self._disk.submit(tier.verify, key), key)
 
-    def _find(self, request: pb.FetchChunkRequest) -> list[tuple[RamTier | SsdTier, ObjectKey]]:
-        """Return each copy of the requested object with its tier, best first. Raise `KeyError` if there is none."""
+    def close(self) -> None:
+        """Stop the threads that read files."""
+        self._disk.shutdown()
+
+    def _find(self, wanted: ObjectKey, epoch: int) -> list[tuple[RamTier | SsdTier, ObjectKey]]:
+        """Return each copy of an object with its tier, best first. There is at least one."""
+        if not self.epoch or epoch != self.epoch:
+            raise StaleEpochError(
+                f"the request is for epoch {epoch}, but this process has epoch {self.epoch}",
+                remedy="read the endpoint map again",
+            )
         copies = [
             (tier, key)
             for tier in self._tiers
-            for key in tier.find(request.fingerprint, request.owner, request.hash, request.group)
-            if request.content_id in ("", key.content_id)
+            for key in tier.find(wanted.fingerprint, wanted.owner, wanted.hash, wanted.group)
+            if wanted.content_id in (ANY_CONTENT, key.content_id)
         ]
         if not copies:
-            raise KeyError(f"group {request.group} of chunk {request.hash}")
+            raise MissingObjectError("the object is not cached on this worker", remedy="try another tier")
         return copies
 
-    @asynccontextmanager
-    async def _slot(self) -> AsyncIterator[None]:
-        """Hold one of the `max_streams` slots. Raise `StreamLimitError` if none becomes free in time."""
-        self.waiting += 1
-        may_wait = self.waiting <= _MAX_WAITING_PER_STREAM * self._max_streams
-        try:
-            async with asyncio.timeout(self._wait_s if may_wait else 0):
-                await self._slots.acquire()
-        except TimeoutError:
-            raise StreamLimitError(f"this worker is already sending {self._max_streams} objects to peers") from None
-        finally:
+    @contextmanager
+    def _slot(self) -> Iterator[None]:
+        """Hold one of the `max_streams` slots. Raise `BusyPeerError` if none becomes free in time."""
+        with self._stream_ended:
+            self.waiting += 1
+            may_wait = self.waiting <= _MAX_WAITING_PER_STREAM * self._max_streams
+            has_slot = self._stream_ended.wait_for(
+                lambda: self.counts.streams < self._max_streams, self._wait_s if may_wait else 0
+            )
             self.waiting -= 1
-
-        self.counts.streams += 1
+            if not has_slot:
+                raise BusyPeerError(
+                    f"this worker is already sending {self._max_streams} objects to peers", remedy="try another tier"
+                )
+            self.counts.streams += 1
         try:
             yield
         finally:
-            self.counts.streams -= 1
-            self._slots.release()
+            with self._stream_ended:
+                self.counts.streams -= 1
+                self._last_stream_ended_at = time.monotonic()
+                self._stream_ended.notify()
 
-    async def _verify(self, request: pb.FetchChunkRequest) -> None:
-        for tier, key in self._find(request):
-            if isinstance(tier, SsdTier):
-                with suppress(TierError):
-                    await asyncio.wrap_future(self._executor.submit(tier.verify, key))
-
-    async def _from_ssd(self, ssd: SsdTier, key: ObjectKey) -> AsyncGenerator[_Piece, None]:
-        """Yield a file's pieces, reading one piece ahead on a thread."""
-        pieces = _read_file(ssd, key)
-        read_piece = partial(next, pieces, None)  # This blocks, and returns None after the last piece.
-        next_read = self._executor.submit(read_piece)
+    def _from_ssd(self, ssd: SsdTier, key: ObjectKey) -> Generator[Block, None, None]:
+        """Yield a file's blocks, reading one block ahead on another thread."""
+        blocks = _read_file(ssd, key)
+        read_block = partial(next, blocks, None)  # This returns None after the last block.
+        next_read = self._disk.submit(read_block)
         try:
-            while (piece := await asyncio.wrap_future(next_read)) is not None:
-                next_read = self._executor.submit(read_piece)  # The disk works while this piece is sent.
-                yield piece
-        except TierError as error:
-            raise KeyError(str(error)) from error
+            while (block := self._wait_for_disk(next_read, key)) is not None:
+                next_read = self._disk.submit(read_block)  # The disk works while this block is sent.
+                yield block
         finally:
-            # Closing the file can hang too, so a thread does it, once the running read has ended.
-            next_read.add_done_callback(lambda _: self._executor.submit(pieces.close))
+            # Closing the file can hang too, so another thread does it, once the running read has ended.
+            next_read.add_done_callback(lambda _: self._disk.submit(blocks.close))
+
+    def _wait_for_disk(self, work: Future[T], key: ObjectKey) -> T:
+        try:
+            return work.result(self._disk_timeout_s)
+        except (TierError, TimeoutError, CancelledError) as error:
+            raise MissingObjectError(f"{key.text} cannot be read ({error!r})", remedy="try another tier") from error
 
 
-async def _from_ram(ram: RamTier, key: ObjectKey) -> AsyncGenerator[_Piece, None]:
+def _from_ram(ram: RamTier, key: ObjectKey) -> Generator[Block, None, None]:
     borrowed = ram.borrow(key)
     if borrowed is None:
-        raise KeyError(key.text)
+        raise MissingObjectError("the object has just been evicted", remedy="try another tier")
     with borrowed:
-        for offset in range(0, borrowed.size, PIECE_BYTES):
-            data = borrowed.view.data[offset : offset + PIECE_BYTES]
-            yield _Piece(encode_piece(data, offset, borrowed.size, key.content_id), data.nbytes)
+        for offset in range(0, borrowed.size, BLOCK_BYTES):
+            yield Block(borrowed.view.data[offset : offset + BLOCK_BYTES], borrowed.size, key.content_id)
 
 
-def _read_file(ssd: SsdTier, key: ObjectKey) -> Generator[_Piece, None, None]:
-    buffer = aligned_buffer(PIECE_BYTES)
+def _read_file(ssd: SsdTier, key: ObjectKey) -> Generator[Block, None, None]:
+    buffers = [aligned_buffer(BLOCK_BYTES), aligned_buffer(BLOCK_BYTES)]  # One is sent while the other is filled.
     offset = 0
     with ssd.open(key) as (file, size):
-        while True:  # Even an empty file has a piece, from which the peer learns that it is corrupt.
+        for buffer in itertools.cycle(buffers):
             count = file.read(buffer)
-            yield _Piece(encode_piece(buffer[:count], offset, size, key.content_id), count)
+            if not count and offset < size:
+                raise MissingObjectError(f"{key.text} was truncated to {offset} bytes")
+            # Even an empty file has a block, from which the peer learns that it is corrupt.
+            yield Block(buffer[:count], size, key.content_id)
             offset += count
-            if offset >= size or not count:
+            if offset >= size:
                 break
     ssd.counts.record_read(offset)

@@ -1,24 +1,25 @@
-"""The peer tier over a real socket: epoch fencing, limits, network faults and malformed responses."""
+"""The peer tier over a real socket, with and without TLS: epochs, limits, faults and malformed responses."""
 
 from __future__ import annotations
 
-import asyncio
+import os
+import socket
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
-from queue import SimpleQueue
+from pathlib import Path
 from unittest.mock import patch
 
-import grpc
+import httpx2
 import pytest
 
 from segue.continuation.layout import LayerGroup
-from segue.contracts.v1 import worker_pb2 as pb
-from segue.contracts.v1 import worker_pb2_grpc
-from segue_worker.kv_transfer.metrics import PeerServerCounts
+from segue.service.access import Role
+from segue.service.errors import StartError
+from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.tiers.base import ANY_CONTENT, Transfer
 from segue_worker.kv_transfer.tiers.errors import (
     AbortedError,
@@ -27,23 +28,39 @@ from segue_worker.kv_transfer.tiers.errors import (
     ServerFailedError,
     SizeMismatchError,
     StaleEpochError,
+    TierClosedError,
     TierError,
     TierTimeoutError,
     UnreachableError,
 )
-from segue_worker.kv_transfer.tiers.peer import client as peer
-from segue_worker.kv_transfer.tiers.peer.pieces import PIECE_BYTES, decode_piece, encode_piece
-from segue_worker.kv_transfer.tiers.peer.server import PeerServer
+from segue_worker.kv_transfer.tiers.peer import connections, listener
+from segue_worker.kv_transfer.tiers.peer.client import PeerClient
+from segue_worker.kv_transfer.tiers.peer.connections import Request
+from segue_worker.kv_transfer.tiers.peer.server import Block
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
+from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S, TIMEOUT_S, FaultyLink, wait_until
 from tests.services.worker.kv_transfer.tiers.support.memory import commit, delivers, new_ram, read
 from tests.services.worker.kv_transfer.tiers.support.peers import EPOCH, ServedPeer
 from tests.services.worker.kv_transfer.tiers.support.samples import Sample, sample
+from tests.support.certificates import Pki
 from tests.support.fault_proxy import Direction
 
+SYN_SENT = "02"  # A state in /proc/net/tcp.
 DOWN = frozenset({Direction.DOWN})
-# Objects of this group are just over 3 MiB, or four pieces.
+# Objects of this group are just over 3 MiB, or four blocks.
 LARGE = LayerGroup(window=None, kv_heads=1, head_dim=256, dtype="float32", layers=tuple(range(6)))
+
+
+@pytest.fixture(scope="module", params=["plaintext", "tls"])
+def tls(request, tmp_path_factory):
+    return Pki(tmp_path_factory.mktemp("pki"))(Role.WORKER).tls if request.param == "tls" else None
+
+
+@pytest.fixture
+def served(directory: SsdTier, tls) -> Iterator[ServedPeer]:
+    with closing(ServedPeer(directory, tls=tls)) as served:
+        yield served
 
 
 @pytest.fixture
@@ -55,67 +72,92 @@ def large(directory: SsdTier):
 
 @pytest.fixture
 def link(served: ServedPeer) -> Iterator[FaultyLink]:
-    link = FaultyLink(served.server.target)
+    link = FaultyLink(served.address)
     yield link
     link.close()
 
 
-def test_a_generated_client_receives_pieces_of_at_most_1_mib(served: ServedPeer, large) -> None:
+def test_an_ordinary_http_client_receives_the_object(directory: SsdTier, large) -> None:
     encoded, expected = large
-    key = expected.key
+    with closing(ServedPeer(directory)) as served:
+        url = f"http://{served.address}/{expected.key.text}"
+        response = httpx2.get(url, headers={"Segue-Epoch": str(EPOCH)}, timeout=TIMEOUT_S, trust_env=False)
+        identical = response.content == encoded.to_bytes()
+        assert identical and response.headers["Segue-Content-Id"] == encoded.content_id
+        assert delivers(served.peer, encoded, replace(expected, content=ANY_CONTENT))
+        assert served.client.counts.transferred_bytes["read"] == encoded.size
+        wait_until(lambda: not served.chunks.counts.streams)
+        assert served.chunks.counts.served_bytes == directory.counts.transferred_bytes["read"] == 2 * encoded.size
 
-    async def fetch_pieces() -> list[pb.FetchChunkResponse]:
-        async with grpc.aio.insecure_channel(served.server.target) as channel:
-            request = pb.FetchChunkRequest(
-                epoch=EPOCH, fingerprint=key.fingerprint, owner=key.owner, hash=key.hash, group=key.group,
-                content_id=key.content_id,
-            )  # fmt: skip
-            call = worker_pb2_grpc.WorkerStub(channel).FetchChunk(request, timeout=TIMEOUT_S)
-            return [piece async for piece in call]
-
-    pieces = served.client_loop.run(fetch_pieces())
-    assert len(pieces) == 4 and max(len(piece.data) for piece in pieces) == PIECE_BYTES
-    assert b"".join(piece.data for piece in pieces) == encoded.to_bytes()
-    assert {(piece.size, piece.content_id) for piece in pieces} == {(encoded.size, key.content_id)}
-    assert delivers(served.peer, encoded, replace(expected, content=ANY_CONTENT))
-    assert served.client.counts.transferred_bytes["read"] == encoded.size
-    assert served.chunks.counts.served_bytes == served.directory.counts.transferred_bytes["read"] == 2 * encoded.size
+        for bad_url, epoch, status in ((url, "0", 412), (url, "seven", 400), (f"{url}/more", str(EPOCH), 400)):
+            response = httpx2.get(bad_url, headers={"Segue-Epoch": epoch}, timeout=TIMEOUT_S, trust_env=False)
+            assert response.status_code == status
 
 
-@pytest.mark.parametrize("length", [0, 1, 127, 128, 16_384, PIECE_BYTES])
-@pytest.mark.parametrize("offset", [0, 1 << 33])
-def test_pieces_are_compatible_with_protobuf(length: int, offset: int) -> None:
-    message = pb.FetchChunkResponse(offset=offset, data=b"x" * length, size=7, content_id="ab")
-    encoded = encode_piece(memoryview(message.data), offset, 7, "ab")
-    assert pb.FetchChunkResponse.FromString(encoded) == message
-    for response in (encoded, message.SerializeToString()):
-        piece, data = decode_piece(response)
-        assert (piece.offset, piece.size, piece.content_id, data == message.data) == (offset, 7, "ab", True)
-    assert decode_piece(encoded)[1].obj is encoded
+def test_proxy_variables_are_ignored(served: ServedPeer, large, monkeypatch) -> None:
+    for name in ("http_proxy", "https_proxy", "all_proxy"):
+        monkeypatch.setenv(name, "http://127.0.0.1:9")
+    monkeypatch.setenv("no_proxy", "")
+    assert delivers(served.peer, *large)
 
 
-def test_stale_epoch_is_refused(served: ServedPeer, large) -> None:
-    stale = served.connect(served.server.target, EPOCH - 1)
+async def test_stale_epoch_is_refused(served: ServedPeer, large) -> None:
+    stale = served.connect(served.address, EPOCH - 1)
     with pytest.raises(StaleEpochError, match=str(EPOCH)):
         read(stale, large.expected)
     with pytest.raises(StaleEpochError):
-        served.probe(stale)
+        await served.client.probe(stale, TIMEOUT_S)
     assert served.client.counts.errors["stale_epoch"] == 2 and served.chunks.counts.served_bytes == 0
 
 
 def test_restarted_peer_requires_its_new_epoch(served: ServedPeer, large) -> None:
     read(served.peer, large.expected)
-    served.servicer.epoch = EPOCH + 1
+    served.chunks.epoch = EPOCH + 1
     with pytest.raises(StaleEpochError):
         read(served.peer, large.expected)
-    read(served.connect(served.server.target, EPOCH + 1), large.expected)
+    read(served.connect(served.address, EPOCH + 1), large.expected)
 
 
-def test_channels_are_reused(served: ServedPeer, large) -> None:
+async def test_connections_are_reused(served: ServedPeer, link: FaultyLink, large) -> None:
     for _ in range(3):
-        read(served.connect(served.server.target), large.expected)
-        served.probe(served.peer)
-    assert served.dialed == [served.server.target]
+        read(served.connect(link.proxy.address), large.expected)
+        await served.client.probe(served.connect(link.proxy.address), TIMEOUT_S)
+    assert link.proxy.accepted == 1
+
+
+def test_each_running_read_has_its_own_connection(served: ServedPeer, link: FaultyLink, large) -> None:
+    peer = served.connect(link.proxy.address)
+    with ThreadPoolExecutor(4) as threads, stalled(os, "preadv"):
+        reads = [threads.submit(delivers, peer, *large) for _ in range(4)]
+        wait_until(lambda: served.chunks.counts.streams == 4)
+    assert all(future.result() for future in reads) and link.proxy.accepted == 4
+
+
+def test_idle_clients_cannot_use_up_the_connections(served: ServedPeer, link: FaultyLink, large, monkeypatch) -> None:
+    monkeypatch.setattr(listener, "_MAX_CONNECTIONS", 2)
+    peer = served.connect(link.proxy.address)
+    with ExitStack() as stack:
+
+        def flood() -> None:
+            address = ("127.0.0.1", served.listener.port)
+            first, *_ = [stack.enter_context(socket.create_connection(address, TIMEOUT_S)) for _ in range(3)]
+            assert first.recv(1) == b""
+
+        with ThreadPoolExecutor(1) as thread, stalled(os, "preadv") as hung:
+            running = thread.submit(delivers, peer, *large)
+            wait_until(hung.is_set)
+            flood()
+        assert running.result() and link.proxy.accepted == 1, "a running read keeps its connection"
+
+        wait_until(lambda: not served.listener._busy)
+        flood()
+        assert delivers(peer, *large) and link.proxy.accepted == 2, "a displaced connection is replaced"
+    assert not any(served.client.counts.errors.values())
+
+
+def test_a_port_in_use_names_its_setting(served: ServedPeer) -> None:
+    with pytest.raises(StartError, match=f"{served.address}.*peer_port"):
+        listener.PeerListener(served.address, served.chunks, None, served.listener.access)
 
 
 def test_peer_serves_from_ram(directory: SsdTier) -> None:
@@ -141,62 +183,113 @@ def test_many_reads_share_few_streams(directory: SsdTier, large) -> None:
         assert all(executor.map(lambda _: delivers(served.peer, *large), range(8)))
 
 
-def test_a_peer_that_stays_busy_refuses(served: ServedPeer, large) -> None:
-    served.servicer.chunks = PeerServer([served.directory], PeerServerCounts(), max_streams=0)
-    with pytest.raises(BusyPeerError):
+def test_a_peer_that_stays_busy_refuses(directory: SsdTier, large) -> None:
+    with closing(ServedPeer(directory, streams=0)) as served, pytest.raises(BusyPeerError):
         read(served.peer, large.expected)
     assert served.client.counts.errors["busy"] == 1
 
 
-class ScriptedChunks:
-    """Replaces the server's chunk source and sends the given pieces. At a None, it waits for `resume`."""
-
-    def __init__(self, pieces: list[pb.FetchChunkResponse | bytes | None]) -> None:
-        self.pieces = pieces
-        self.resume = threading.Event()
-        self.ended = threading.Event()
-
-    async def stream(self, request):
-        try:
-            for piece in self.pieces:
-                while piece is None and not self.resume.is_set():  # noqa: ASYNC110 - another thread sets it
-                    await asyncio.sleep(0.002)
-                if piece is not None:
-                    yield piece
-        finally:
-            self.ended.set()
-
-
-def test_only_the_reading_thread_writes_and_cancelling_frees_the_server(served: ServedPeer, large) -> None:
-    key = large.expected.key
+def test_cancelling_stops_the_writes_and_frees_the_server(served: ServedPeer, large) -> None:
     buffer = memoryview(bytearray(large.encoded.size))
-    first, second = (encode_piece(memoryview(b"x"), offset, buffer.nbytes, key.content_id) for offset in (0, 1))
-    served.servicer.chunks = chunks = ScriptedChunks([first, second, None])
     transfer = Transfer()
-    arrivals = []
-    check = served.peer._check_piece
+    received = []
 
-    def cancel_once_the_next_piece_has_arrived(*args):
-        wait_until(lambda: arrivals[0].qsize())
+    def cancel(count: int) -> None:
+        received.append(count)
         transfer.set()
-        return check(*args)
 
-    with (
-        patch.object(peer, "SimpleQueue", lambda: arrivals.append(SimpleQueue()) or arrivals[0]),
-        patch.object(served.peer, "_check_piece", cancel_once_the_next_piece_has_arrived),
-        pytest.raises(AbortedError),
-    ):
-        served.peer.read_into(key, buffer, timeout_s=NEVER_S, transfer=transfer)
-    assert chunks.ended.wait(TIMEOUT_S) and bytes(buffer[:2]) == b"x\0"
+    with patch.object(transfer, "advance", cancel), pytest.raises(AbortedError):
+        served.peer.read_into(large.expected.key, buffer, timeout_s=NEVER_S, transfer=transfer)
+    wait_until(lambda: served.chunks.counts.streams == served.directory.occupancy().readers == 0)
+    assert delivers(served.peer, *large)
+    (count,) = received
+    assert any(buffer[:count]) and not any(buffer[count:])
+
+
+@pytest.mark.parametrize("ended_by", [AbortedError, TierClosedError])
+@pytest.mark.parametrize("silent_from", ["connection", "handshake", "body"])
+def test_a_read_from_a_silent_peer_ends_without_a_timeout(served, link, large, silent_from, ended_by) -> None:
+    transfer = Transfer()
+    buffer = memoryview(bytearray(large.encoded.size))
+
+    def start_read(address: str):
+        peer = served.connect(address)
+        return thread.submit(peer.read_into, large.expected.key, buffer, timeout_s=NEVER_S, transfer=transfer)
+
+    def send_one_byte(key, epoch):
+        yield Block(memoryview(b"x"), buffer.nbytes, key.content_id)
+        finished.wait()
+
+    finished = threading.Event()
+    with DaemonExecutor(1, "read") as thread, ExitStack() as stack:
+        stack.callback(finished.set)
+        if silent_from == "connection":  # Linux ignores further clients while a listener's queue is full.
+            full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
+            stack.enter_context(socket.create_connection(full.getsockname()))
+            port = full.getsockname()[1]
+            reading = start_read(f"127.0.0.1:{port}")
+            wait_until(lambda: f":{port:04X} {SYN_SENT} " in Path("/proc/net/tcp").read_text())
+        elif silent_from == "handshake":
+            link.apply(lambda proxy: proxy.blackhole())
+            reading = start_read(link.proxy.address)
+            wait_until(lambda: link.proxy.accepted)
+        else:
+            served.chunks.stream = send_one_byte
+            reading = start_read(served.address)
+            wait_until(lambda: transfer.progress.size)
+
+        if ended_by is AbortedError:
+            transfer.set()
+        else:
+            served.client.close()
+        assert isinstance(reading.exception(TIMEOUT_S), ended_by)
 
 
 @pytest.mark.parametrize(("silence_s", "timeout_s"), [(0.1, NEVER_S), (NEVER_S, 0.1)])
-def test_a_silent_peer_times_out(directory: SsdTier, large, silence_s: float, timeout_s: float) -> None:
-    with closing(ServedPeer(directory, silence_s=silence_s)) as served:
-        served.servicer.chunks = ScriptedChunks([None])
+def test_a_silent_peer_times_out(served: ServedPeer, tls, large, silence_s: float, timeout_s: float) -> None:
+    with closing(PeerClient(tls, silence_s)) as client, stalled(os, "preadv"):
         with pytest.raises(TierTimeoutError):
-            read(served.peer, large.expected, timeout_s)
-        assert served.client.counts.errors["timeout"] == 1
+            read(client.peer(served.address, EPOCH), large.expected, timeout_s)
+        assert client.counts.errors["timeout"] == 1
+
+
+def test_a_trickle_does_not_extend_the_timeout(served: ServedPeer, large) -> None:
+    def trickle(key, epoch):
+        while True:
+            yield Block(memoryview(b"x"), large.encoded.size, key.content_id)
+            time.sleep(0.005)
+
+    served.chunks.stream = trickle
+    with pytest.raises(TierTimeoutError):
+        read(served.peer, large.expected, 0.3)
+
+
+def test_a_reader_that_stops_reading_loses_its_stream(served: ServedPeer, large) -> None:
+    ended = threading.Event()
+
+    def endless(key, epoch):
+        try:
+            while True:
+                yield Block(memoryview(bytes(1 << 20)), 1 << 40, key.content_id)
+        finally:
+            ended.set()
+
+    read(served.peer, large.expected)  # The handshake must not depend on the short timeout.
+    served.listener._silence_s = 0.1
+    served.chunks.stream = endless
+    request = Request("GET", served.address, EPOCH, large.expected.key)
+    with served.client._connections.send(request, NEVER_S, Transfer()):
+        assert ended.wait(TIMEOUT_S)
+
+
+def test_a_disk_error_in_the_middle_of_a_body_ends_the_read(served: ServedPeer, large) -> None:
+    def fail_after_a_block(key, epoch):
+        yield Block(memoryview(b"x"), large.encoded.size, key.content_id)
+        raise MissingObjectError("the disk has failed")
+
+    served.chunks.stream = fail_after_a_block
+    with pytest.raises(UnreachableError):
+        read(served.peer, large.expected, NEVER_S)
 
 
 def test_a_report_of_corruption_does_not_drop_an_intact_file(served: ServedPeer, large) -> None:
@@ -221,53 +314,35 @@ def test_connection_refused(served: ServedPeer, large) -> None:
     assert served.client.counts.errors["failed"] == 1
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
-    ("fault", "error"),
+    ("response", "error"),
     [
-        ("wrong size", SizeMismatchError),
-        ("gap", ServerFailedError),
-        ("oversized piece", ServerFailedError),
-        ("too much", ServerFailedError),
-        ("too little", UnreachableError),
-        ("empty pieces", ServerFailedError),
-        ("no content id", ServerFailedError),
-        ("malformed content id", ServerFailedError),
-        ("changing content id", ServerFailedError),
-        ("no protobuf", ServerFailedError),
+        ("HTTP/1.1 200 OK|Content-Length: {size}0|Segue-Content-Id: {id}||", SizeMismatchError),
+        ("HTTP/1.1 200 OK|Content-Length: 0|Segue-Content-Id: {id}||", SizeMismatchError),
+        ("HTTP/1.1 200 OK|Content-Length: {size}|Segue-Content-Id: {id}||too little", UnreachableError),
+        ("HTTP/1.1 200 OK|Content-Length: {size}||", ServerFailedError),
+        ("HTTP/1.1 200 OK|Content-Length: {size}|Segue-Content-Id: " + "../" * 21 + "x||", ServerFailedError),
+        ("HTTP/1.1 200 OK|Content-Length: {size}|Segue-Content-Id: " + "12" * 32 + "||", ServerFailedError),
+        ("HTTP/1.1 200 OK|Transfer-Encoding: chunked|Segue-Content-Id: {id}||", ServerFailedError),
+        ("HTTP/1.1 200 OK|Content-Length: -1|Segue-Content-Id: {id}||", ServerFailedError),
+        ("HTTP/1.1 302 Found|Location: /||", ServerFailedError),
+        ("no HTTP|", ServerFailedError),
+        ("", UnreachableError),
     ],
 )
-def test_malformed_response_is_rejected(served: ServedPeer, large, fault: str, error: type[TierError]) -> None:
-    data = large.encoded.to_bytes()
-    size = large.encoded.size
+def test_malformed_response_is_rejected(served: ServedPeer, large, response: str, error: type[TierError]) -> None:
+    def answer(handler) -> None:
+        text = response.format(size=large.encoded.size, id=large.encoded.content_id)
+        handler.wfile.write(text.replace("|", "\r\n").encode())
+        handler.close_connection = True
 
-    def piece(offset: int, end: int, content_id: str = large.encoded.content_id) -> pb.FetchChunkResponse:
-        return pb.FetchChunkResponse(offset=offset, data=data[offset:end], size=size, content_id=content_id)
-
-    served.servicer.chunks = ScriptedChunks(
-        {
-            "wrong size": [encode_piece(memoryview(data[:10]), 0, size + 1, large.encoded.content_id)],
-            "gap": [piece(0, PIECE_BYTES), piece(2 * PIECE_BYTES, 3 * PIECE_BYTES)],
-            "oversized piece": [piece(0, PIECE_BYTES + 1)],
-            "too much": [
-                piece(0, PIECE_BYTES), piece(PIECE_BYTES, 2 * PIECE_BYTES), piece(2 * PIECE_BYTES, 3 * PIECE_BYTES),
-                encode_piece(memoryview(bytes(PIECE_BYTES)), 3 * PIECE_BYTES, size, large.encoded.content_id),
-            ],
-            "too little": [piece(0, PIECE_BYTES)],
-            "empty pieces": [piece(0, 0), piece(0, 0)],
-            "no content id": [piece(0, 10, "")],
-            "malformed content id": [piece(0, 10, "../" * 21 + "x")],
-            "changing content id": [piece(0, 10), piece(10, 20, "12" * 32)],
-            "no protobuf": [b"\x12\xff\x7fshort"],
-        }[fault]
-    )  # fmt: skip
-    with pytest.raises(error):
-        read(served.peer, replace(large.expected, content=ANY_CONTENT))
+    with patch.object(listener._Handler, "do_GET", answer), pytest.raises(error):
+        read(served.peer, large.expected)
 
 
-def test_least_recently_used_channel_is_closed(served: ServedPeer, link: FaultyLink, monkeypatch) -> None:
-    monkeypatch.setattr("segue_worker.kv_transfer.tiers.peer.client._MAX_CONNECTIONS", 1)
-    addresses = [served.server.target, link.proxy.address, served.server.target]
-    for address in addresses:
-        served.probe(served.connect(address))
-    assert served.dialed == addresses
+async def test_least_recently_used_connection_is_closed(served: ServedPeer, link: FaultyLink, monkeypatch) -> None:
+    monkeypatch.setattr(connections, "_MAX_IDLE_CONNECTIONS", 1)
+    for address in (link.proxy.address, served.address, link.proxy.address):
+        await served.client.probe(served.connect(address), TIMEOUT_S)
+    assert link.proxy.accepted == 2
+    wait_until(lambda: link.proxy.connections == 1)

@@ -7,12 +7,10 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from segue.contracts.v1 import registration_pb2, worker_pb2_grpc
+from segue.contracts.v1 import registration_pb2
 from segue.leases import MAX_UNLISTED_S
 from segue.protocol.catalog_facts import Replica
 from segue.protocol.messages import Tier
-from segue.service.grpc_server import GrpcServer
-from segue.service.transport import Transport
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.restore import deadline, read_ahead
 from segue_worker.kv_transfer.tiers.peer.client import Peer, PeerClient
@@ -21,7 +19,6 @@ from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS, random_tokens
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S
-from tests.services.worker.kv_transfer.tiers.support.peers import FetchOnly
 from tests.support.polling import until
 
 
@@ -41,20 +38,12 @@ async def entries(origin):
 
 
 @pytest.fixture
-def servicer(origin):
-    return FetchOnly(origin.storage.peer_server)
-
-
-@pytest.fixture
-async def link(origin, servicer, proxy_to):
-    """A proxy in front of the origin's `FetchChunk` server, registered as the origin's address."""
-    server = GrpcServer("127.0.0.1:0", Transport())
-    server.add(servicer, worker_pb2_grpc.add_WorkerServicer_to_server, "segue.v1.Worker")
-    await server.start()
-    proxy = await proxy_to(server.target)
-    servicer.epoch = await origin.register(proxy.address)
+async def link(origin, proxy_to):
+    """A proxy in front of the origin's peer port, which is registered in its place."""
+    proxy = await proxy_to(f"127.0.0.1:{origin.storage.peer_port}")
+    origin.storage.peer_server.epoch = await origin.register(proxy.port)
     yield proxy
-    await server.stop(0)
+    proxy.reset()
     await until(lambda: origin.counts.peer_server.streams == 0)
 
 
@@ -88,10 +77,10 @@ async def test_chunks_that_are_not_in_s3_are_restored_from_a_peer_and_cached(ori
 
 async def test_a_worker_that_leaves_the_endpoint_map_stays_a_peer_for_a_while():
     now = 0.0
-    peers = PeerDirectory(PeerClient(Mock()), "self", lambda: now)
+    peers = PeerDirectory(PeerClient(None), "self", lambda: now)
 
     def deliver(**epochs: int) -> None:
-        endpoints = [registration_pb2.Endpoint(worker=name, epoch=epoch) for name, epoch in epochs.items()]
+        endpoints = [registration_pb2.Endpoint(worker=name, epoch=epoch, peer_port=1) for name, epoch in epochs.items()]
         peers._on_endpoint_map(registration_pb2.EndpointMap(endpoints=endpoints))
 
     def known() -> dict[str, int]:
@@ -121,21 +110,21 @@ async def test_peers_are_measured_on_discovery_and_replaced_on_restart(origin, l
         link.heal()
     await until(lambda: {cost.tier for cost in worker.storage.tier_costs()} >= {Tier.RAM, Tier.SSD, Tier.PEER})
     await worker.register()
-    new_epoch = await origin.register(link.address)
+    new_epoch = await origin.register(link.port)
     await until(lambda: getattr(worker.peers.find("origin"), "epoch", None) == new_epoch)
     assert worker.peers.find("worker") is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["stale_epoch", "missing", "corrupt", "failed"])
-async def test_a_failing_peer_falls_back_to_s3(origin, servicer, link, start_reader, entries, fault):
+async def test_a_failing_peer_falls_back_to_s3(origin, link, start_reader, entries, fault):
     """Each fault is named after the reason under which the peer tier counts it."""
     worker = await start_reader()
     for key in origin.ram.objects():
         origin.ram.remove(key)
     match fault:
         case "stale_epoch":
-            servicer.epoch += 1
+            origin.storage.peer_server.epoch += 1
         case "missing":
             for path in origin.files():
                 path.unlink()

@@ -1,0 +1,227 @@
+"""Sends the requests of `protocol` to other workers.
+
+Each running request has a TCP connection of its own, because clouds limit the bandwidth of each flow. Another thread
+cancels a request by shutting its socket down, which also ends a wait for the connection or for the handshake.
+"""
+
+from __future__ import annotations
+
+import http.client
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
+from typing import Any, Literal, NamedTuple
+
+from segue.bulk_read.response import BulkResponse
+from segue.continuation.keys import ObjectKey
+from segue.service.access import Role
+from segue.service.auth.tls_files import TlsFiles
+from segue.sockets import interrupt, try_each_address
+from segue_worker.kv_transfer.tiers.base import Transfer
+from segue_worker.kv_transfer.tiers.errors import (
+    AbortedError,
+    ServerFailedError,
+    TierClosedError,
+    TierError,
+    TierTimeoutError,
+    UnreachableError,
+)
+from segue_worker.kv_transfer.tiers.peer.protocol import CONTENT_ID_HEADER, EPOCH_HEADER, ERROR_STATUSES, IDLE_S
+
+_MAX_IDLE_CONNECTIONS = 128  # To all peers together.
+_MAX_REASON_CHARS = 1_000
+_ERROR_TYPES = {status.value: error_type for error_type, status in ERROR_STATUSES.items()}
+
+
+class Request(NamedTuple):
+    """A request to the worker process with this HOST:PORT and epoch."""
+
+    method: Literal["GET", "POST"]
+    address: str
+    epoch: int
+    key: ObjectKey
+
+    def __str__(self) -> str:
+        return f"{self.key.text} from {self.address}"
+
+
+class _Connection(http.client.HTTPConnection):
+    """A connection to one peer. Only `abort` may be called by a thread other than the one that has taken it."""
+
+    response_class = BulkResponse
+
+    def __init__(self, address: str, context: ssl.SSLContext | None, silence_s: float) -> None:
+        super().__init__(Role.WORKER.server_name)
+        self.address = address
+        self.context = context
+        self.deadline = 0.0  # That of the running request, in monotonic seconds.
+        self.idle_since = 0.0
+        self._silence_s = silence_s
+        self._lock = threading.Lock()  # Keeps `abort` from using a descriptor that is being closed.
+        self._aborted = False
+
+    def connect(self) -> None:
+        try_each_address(self.address, self._connect_to)
+
+    def _connect_to(self, family: socket.AddressFamily, address: Any) -> None:
+        sock = socket.socket(family)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self.context is not None:
+            sock = self.context.wrap_socket(sock, server_hostname=Role.WORKER.server_name)
+        with self._lock:
+            if self.sock is not None:  # It belongs to an address that has failed.
+                self.sock.close()
+            self.sock = sock
+        self.limit_next_wait()
+        sock.connect(address)
+
+    def exchange(self, request: Request) -> http.client.HTTPResponse:
+        """Send a request, and wait for the headers of its response."""
+        is_reused = self.sock is not None
+        try:
+            self.limit_next_wait()
+            self.request(request.method, f"/{request.key.text}", headers={EPOCH_HEADER: str(request.epoch)})
+            self.limit_next_wait()
+            return self.getresponse()
+        except (ConnectionError, ssl.SSLError):
+            if not is_reused:
+                raise
+        # A server may close a kept-alive connection at any moment (RFC 9112, section 9.3.1).
+        self.close()
+        return self.exchange(request)
+
+    def limit_next_wait(self) -> None:
+        """Set the socket's timeout. Raise `OSError` if the request is aborted or past its deadline."""
+        if self._aborted:
+            raise ConnectionAbortedError
+        remaining_s = self.deadline - time.monotonic()
+        if remaining_s <= 0:
+            raise TimeoutError
+        if self.sock is not None:
+            self.sock.settimeout(min(self._silence_s, remaining_s))
+
+    def abort(self) -> None:
+        with self._lock:
+            self._aborted = True
+            if self.sock is not None:
+                interrupt(self.sock)
+
+    def close(self) -> None:
+        with self._lock:
+            super().close()
+
+
+class Body:
+    """The body of a successful response.
+
+    Attributes:
+        size: Its length in bytes, or None if the peer has not given one.
+        content_id: The unchecked content id of the copy, or an empty string.
+    """
+
+    def __init__(self, connection: _Connection, response: http.client.HTTPResponse) -> None:
+        self.size = response.length
+        self.content_id = response.headers.get(CONTENT_ID_HEADER, "")
+        self._connection = connection
+        self._response = response
+
+    def read_into(self, buffer: memoryview) -> int:
+        """Receive at least one more byte, and return the number."""
+        self._connection.limit_next_wait()
+        count = self._response.readinto(buffer)
+        if not count:
+            raise ConnectionError(f"the response ended {self._response.length} bytes early")
+        return count
+
+
+class PeerConnections:
+    """The connections to all peers. Thread-safe.
+
+    Args:
+        tls: This worker's certificate and the cluster's CA, or None for plaintext.
+        silence_s: A request fails if no byte arrives for this long.
+    """
+
+    def __init__(self, tls: TlsFiles | None, silence_s: float) -> None:
+        self._tls = tls
+        self._silence_s = silence_s
+        self._lock = threading.Lock()
+        self._idle: list[_Connection] = []  # Least recently used first.
+        self._busy: set[_Connection] = set()
+        self._closed = False
+
+    @contextmanager
+    def send(self, request: Request, timeout_s: float, transfer: Transfer) -> Iterator[Body]:
+        """Send a request and yield the body of its response. The timeout and `transfer` also apply to reading that.
+
+        Raises:
+            TierError: If the request is refused, fails, times out or is cancelled.
+        """
+        connection = self._take(request.address)
+        connection.deadline = time.monotonic() + timeout_s
+        response = None
+        try:
+            with transfer.on_cancel(connection.abort), connection.exchange(request) as response:
+                if response.status != HTTPStatus.OK:
+                    reason = response.read(_MAX_REASON_CHARS).decode(errors="replace")
+                    raise _ERROR_TYPES.get(response.status, ServerFailedError)(f"{request}: {reason}")
+                yield Body(connection, response)
+        except (OSError, http.client.HTTPException) as error:
+            raise self._translate(error, request, transfer) from error
+        finally:
+            is_fully_read = response is not None and response.length == 0
+            # The thread that has cancelled a transfer may still be about to call `abort`.
+            self._put_back(connection, is_reusable=is_fully_read and not transfer.is_set())
+
+    def close(self) -> None:
+        """Make running and later requests raise `TierClosedError`. This does not block."""
+        with self._lock:
+            self._closed = True
+            for connection in self._busy:
+                connection.abort()
+            while self._idle:
+                self._idle.pop().close()
+
+    def _take(self, address: str) -> _Connection:
+        """Return the most recently used idle connection that has the current certificate, or else a new one."""
+        context = None if self._tls is None else self._tls.current().client_context
+        with self._lock:
+            if self._closed:
+                raise TierClosedError("the peer client is closed")
+            while self._idle and time.monotonic() - self._idle[0].idle_since > IDLE_S:
+                self._idle.pop(0).close()
+            usable = [idle for idle in self._idle if idle.address == address and idle.context is context]
+            if usable:
+                connection = usable[-1]
+                self._idle.remove(connection)
+            else:
+                connection = _Connection(address, context, self._silence_s)
+            self._busy.add(connection)
+        return connection
+
+    def _put_back(self, connection: _Connection, *, is_reusable: bool) -> None:
+        with self._lock:
+            self._busy.remove(connection)
+            if self._closed or not is_reusable:
+                connection.close()
+                return
+            connection.idle_since = time.monotonic()
+            self._idle.append(connection)
+            if len(self._idle) > _MAX_IDLE_CONNECTIONS:
+                self._idle.pop(0).close()
+
+    def _translate(self, error: Exception, request: Request, transfer: Transfer) -> TierError:
+        if transfer.is_set():
+            return AbortedError(f"the read of {request} was cancelled")
+        if self._closed:
+            return TierClosedError("the peer client is closed")
+        remedy = "check the peer, and that the network lets workers reach its `peer_port`"
+        if isinstance(error, TimeoutError):
+            return TierTimeoutError(f"the read of {request} timed out", remedy=remedy)
+        if isinstance(error, OSError):
+            return UnreachableError(f"{request}: {error}", remedy=remedy)
+        return ServerFailedError(f"{request}: malformed response ({type(error).__name__})", remedy=remedy)

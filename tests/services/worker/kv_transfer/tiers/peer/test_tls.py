@@ -1,0 +1,102 @@
+"""Only a worker's certificate from the cluster's own CA may read or serve chunks, and certificates renew."""
+
+import ssl
+from contextlib import closing
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from segue.secrets.certificates import Authority
+from segue.service.access import Role
+from segue.service.auth import tls_files
+from segue_worker.kv_transfer.tiers.errors import AccessRefusedError, TierError, UnreachableError
+from segue_worker.kv_transfer.tiers.peer.client import PeerClient
+from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S
+from tests.services.worker.kv_transfer.tiers.support.memory import commit, delivers, new_ram
+from tests.services.worker.kv_transfer.tiers.support.peers import EPOCH, ServedPeer
+from tests.services.worker.kv_transfer.tiers.support.samples import sample
+from tests.support.certificates import Pki
+
+OBJECT = sample(seed=0)
+OTHER_ROLES = sorted(set(Role) - {Role.WORKER})
+
+
+@pytest.fixture
+def pki(tmp_path):
+    return Pki(tmp_path / "cluster")
+
+
+@pytest.fixture
+def serve(request):
+    def start(tls) -> ServedPeer:
+        ram = new_ram()
+        commit(ram, OBJECT.encoded).release()
+        served = ServedPeer(None, ram, tls=tls)
+        request.addfinalizer(served.close)
+        return served
+
+    return start
+
+
+@pytest.fixture
+def outsider(pki, tmp_path, monkeypatch):
+    """A worker that trusts the cluster's CA, but has its certificate from a CA that only the system trusts."""
+    system = Pki(tmp_path / "system")
+    monkeypatch.setenv("SSL_CERT_FILE", str(system.folder / "worker/ca.crt"))
+    pems = system(Role.WORKER).tls.current()
+    assert ssl.PEM_cert_to_DER_cert(pems.ca.decode()) in ssl.create_default_context().get_ca_certs(binary_form=True)
+    return Mock(current=Mock(return_value=replace(pems, ca=pki(Role.WORKER).tls.current().ca)))
+
+
+def read_as(tls, served: ServedPeer) -> bool:
+    with closing(PeerClient(tls, NEVER_S)) as client:
+        return delivers(client.peer(served.address, EPOCH), *OBJECT)
+
+
+def test_only_a_worker_may_read(pki, serve):
+    served = serve(pki(Role.WORKER).tls)
+    for role in OTHER_ROLES:
+        with pytest.raises(AccessRefusedError, match=role):
+            read_as(pki(role).tls, served)
+        assert served.listener.access.counters["peer_port", role].denied == 1
+
+    without_certificate = ssl.create_default_context(cafile=pki.folder / "worker/ca.crt")
+    for tls in (None, Mock(current=lambda: Mock(client_context=without_certificate))):
+        with pytest.raises(TierError):
+            read_as(tls, served)
+    assert served.chunks.counts.served_bytes == 0
+    assert read_as(pki(Role.WORKER).tls, served)
+
+
+def test_only_a_worker_may_serve(pki, serve):
+    for role in OTHER_ROLES:
+        with pytest.raises(UnreachableError, match="CERTIFICATE_VERIFY_FAILED"):
+            read_as(pki(Role.WORKER).tls, serve(pki(role).tls))
+
+
+def test_a_ca_that_only_the_system_trusts_is_refused_in_both_directions(pki, serve, outsider):
+    worker = pki(Role.WORKER).tls
+    with pytest.raises(UnreachableError, match="CERTIFICATE_VERIFY_FAILED"):
+        read_as(worker, serve(outsider))
+
+    served = serve(worker)
+    with pytest.raises(UnreachableError) as refusal:
+        read_as(outsider, served)
+    assert "CERTIFICATE_VERIFY_FAILED" not in str(refusal.value), "the refusal must be the server's"
+    assert served.chunks.counts.served_bytes == 0
+
+
+def test_both_ends_follow_a_change_of_the_ca(pki, serve, monkeypatch):
+    monkeypatch.setattr(tls_files, "RELOAD_INTERVAL_S", 0)
+    old = Mock(current=Mock(return_value=pki(Role.WORKER).tls.current()))
+    served = serve(pki(Role.WORKER).tls)
+    not_renewed = served.connect(serve(old).address)
+    assert delivers(served.peer, *OBJECT) and delivers(not_renewed, *OBJECT) and read_as(old, served)
+
+    Authority.create().issue_role(Role.WORKER).write(pki.folder / Role.WORKER)
+    assert delivers(served.peer, *OBJECT)
+    with pytest.raises(UnreachableError):
+        read_as(old, served)
+    with pytest.raises(UnreachableError):  # The idle connection from before is not used either.
+        delivers(not_renewed, *OBJECT)
