@@ -19,7 +19,7 @@ SETTINGS = {each.service: each for each in (IngressSettings, RouterSettings, Wor
 
 # The chart derives these from other values, and ports, volumes, images or NetworkPolicies must agree with them.
 _SET_BY_THE_CHART = {
-    *("listen", "metrics_listen", "catalog", "routers", "pool", "worker_id"),
+    *("listen", "metrics_listen", "peer_port", "catalog", "routers", "pool", "worker_id"),
     *("insecure", "tls_cert_file", "tls_key_file", "tls_ca_file", "keys_file"),
     *("model", "served_model_name", "engine", "vllm_args", "cache_dir"),
     *("chunk_dir", "chunk_dir_cap", "chunk_dir_ephemeral"),

@@ -143,14 +143,21 @@ spec:
     - ports: [{port: 7000}]
       from:
         - podSelector:
-            matchExpressions:
-              - {key: app.kubernetes.io/name, operator: In, values: [segue-router, segue-worker]}
+            matchLabels: {app.kubernetes.io/name: segue-router}
+    # Workers read each other's KV cache.
+    - ports: [{port: 7001}]
+      from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: segue-worker}
   egress:
     - ports: [{port: 7000}]
       to:
         - podSelector:
-            matchExpressions:
-              - {key: app.kubernetes.io/name, operator: In, values: [segue-worker, segue-catalog]}
+            matchLabels: {app.kubernetes.io/name: segue-catalog}
+    - ports: [{port: 7001}]
+      to:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: segue-worker}
 ---
 # Source: segue/templates/network-policies.yaml
 apiVersion: networking.k8s.io/v1
@@ -1237,6 +1244,7 @@ spec:
           ports:
             - {name: grpc, containerPort: 7000}
             - {name: metrics, containerPort: 9100}
+            - {name: peer, containerPort: 7001}
           env:
             - name: HF_TOKEN
               valueFrom:
@@ -1288,6 +1296,7 @@ spec:
             - {name: SEGUE_WORKER_LISTEN, value: "0.0.0.0:7000"}
             - {name: SEGUE_WORKER_METRICS_LISTEN, value: "0.0.0.0:9100"}
             - {name: SEGUE_WORKER_MODEL, value: "Qwen/Qwen3-8B@b968826d9c46dd6066d109eabc6255188de91218"}
+            - {name: SEGUE_WORKER_PEER_PORT, value: "7001"}
             - {name: SEGUE_WORKER_S3_BUCKET, value: "segue"}
             - {name: SEGUE_WORKER_S3_ENDPOINT, value: "https://s3.example.org"}
             - {name: SEGUE_WORKER_S3_REGION, value: "us-east-1"}

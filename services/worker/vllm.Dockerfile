@@ -27,11 +27,12 @@ ENV HOME=/tmp PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 PYTHONSAFEPATH=1
 ENV FLASHINFER_WORKSPACE_BASE=/tmp FLASHINFER_CUBIN_DIR=/tmp/.cache/flashinfer/cubins
 # Some libraries look up the user name, and this uid has no passwd entry.
 ENV LOGNAME=segue
-ENV SEGUE_WORKER_LISTEN=0.0.0.0:7000 SEGUE_WORKER_METRICS_LISTEN=0.0.0.0:9100 SEGUE_LOG_FORMAT=json
+ENV SEGUE_WORKER_LISTEN=0.0.0.0:7000 SEGUE_WORKER_PEER_PORT=7001 SEGUE_WORKER_METRICS_LISTEN=0.0.0.0:9100
+ENV SEGUE_LOG_FORMAT=json
 USER 65532:65532
 # As in vLLM's image, a recipe's --chat-template examples/NAME.jinja is relative to this folder.
 WORKDIR /vllm-workspace
-EXPOSE 7000 9100
+EXPOSE 7000 7001 9100
 # Python runs as PID 1, so SIGTERM reaches it and starts a graceful shutdown. Kubernetes does the health checks.
 HEALTHCHECK NONE
 ENTRYPOINT ["/venv/bin/python", "-m", "segue_worker"]

@@ -74,7 +74,10 @@ class TestEveryPreset:
             assert probe["httpGet"] == {"path": "/healthz", "port": "metrics"}
             assert probe["periodSeconds"] * probe["failureThreshold"] >= 60
         ports = [f"0.0.0.0:{port['containerPort']}" for port in container["ports"]]
-        assert ports == [settings.listen, settings.metrics_listen]
+        expected = [settings.listen, settings.metrics_listen]
+        if service == "worker":
+            expected.append(f"0.0.0.0:{settings.peer_port}")
+        assert ports == expected
 
     def test_has_a_pod_behind_every_address(self, name: str) -> None:
         rendering = preset(name)
@@ -257,7 +260,7 @@ def test_network_policies_between_pods(name: str) -> None:
         for port in (entry["containerPort"] for entry in target.containers[0]["ports"])
         if allows(rendering, source, "Egress", target, port) and allows(rendering, target, "Ingress", source, port)
     }
-    expected = {"ingress router:7000", "router worker:7000", "worker worker:7000"}
+    expected = {"ingress router:7000", "router worker:7000", "worker worker:7001"}
     expected |= {"ingress catalog:7000", "router catalog:7000", "worker catalog:7000"}
     if name != "production":
         expected |= {"catalog etcd:2379", "catalog minio:9000", "worker minio:9000"}
@@ -272,7 +275,7 @@ def test_network_policies_to_the_outside(name: str) -> None:
         return {pod.role for pod in rendering.pods if allows(rendering, pod, direction, namespace, port)}
 
     assert allowed("Ingress", 8000) == {"ingress"}
-    assert not any(allowed("Ingress", port) for port in (2379, 7000, 9000, 9100))
+    assert not any(allowed("Ingress", port) for port in (2379, 7000, 7001, 9000, 9100))
     assert allowed("Ingress", 9100, "monitoring") & allowed("Egress", 53) & allowed("Egress", 4317) >= set(SERVICES)
     external = {"catalog"} if name == "production" else set()
     assert allowed("Egress", 443) == {"worker"} | (external or {"secrets"})

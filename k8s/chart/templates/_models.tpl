@@ -135,6 +135,7 @@ settings:
   catalog: segue-catalog:7000
   worker_id: {valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   advertise: $(POD_IP):7000
+  peer_port: 7001
   # Kubernetes 1.35 and later copy this label from the node. On older versions the zone stays unset.
   zone: {valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
   model: {{ quote $model.source }}

@@ -57,6 +57,9 @@ spec:
       ports:
         - {name: {{ $port.name }}, containerPort: {{ $port.number }}}
         - {name: metrics, containerPort: 9100}
+        {{- with .wiring.settings.peer_port }}
+        - {name: peer, containerPort: {{ . }}}
+        {{- end }}
       env:
         {{- /* References come first, because $(NAME) expands only an earlier variable. */}}
         {{- range $name, $value := $env }}

@@ -98,14 +98,21 @@ spec:
     - ports: [{port: 7000}]
       from:
         - podSelector:
-            matchExpressions:
-              - {key: app.kubernetes.io/name, operator: In, values: [segue-router, segue-worker]}
+            matchLabels: {app.kubernetes.io/name: segue-router}
+    # Workers read each other's KV cache.
+    - ports: [{port: 7001}]
+      from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: segue-worker}
   egress:
     - ports: [{port: 7000}]
       to:
         - podSelector:
-            matchExpressions:
-              - {key: app.kubernetes.io/name, operator: In, values: [segue-worker, segue-catalog]}
+            matchLabels: {app.kubernetes.io/name: segue-catalog}
+    - ports: [{port: 7001}]
+      to:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: segue-worker}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
