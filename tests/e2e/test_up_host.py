@@ -69,7 +69,7 @@ async def test_another_machine_reaches_only_the_api_and_only_with_the_key(
     monkeypatch.setenv("no_proxy", "*")
     async with namespace() as server, namespace() as client:
         await connect(server, client)
-        command = (*inside(server), *SEGUE, "up", "--echo", "--workers", "1", "--host", "0.0.0.0")
+        command = (*inside(server), *SEGUE, "up", "--model", "tiny", "--workers", "1", "--host", "0.0.0.0")
         async with segue_up(command=command) as up:
             await up.wait_for_output("caddy reverse-proxy --from YOUR.DOMAIN --to 127.0.0.1:8000")
             key = (await up.wait_for_output(r"key +(sk-\S+)"))[1]
@@ -82,7 +82,8 @@ async def test_another_machine_reaches_only_the_api_and_only_with_the_key(
             assert "invalid_api_key" in await run(client, *request)
 
             ports = await listening_ports(server)
-            assert len(ports) >= 12  # Two for each service and for etcd, and one for MinIO and for the dashboard.
+            # Two for each service and for etcd, and one each for the worker's peers, MinIO and the dashboard.
+            assert len(ports) >= 13
             assert (await run(client, sys.executable, "-c", PRINT_OPEN_PORTS, *ports)).split() == ["8000"]
 
             # The tools on the same machine need no key from the user.
@@ -90,6 +91,6 @@ async def test_another_machine_reaches_only_the_api_and_only_with_the_key(
             assert "worker-0" in await run(server, *SEGUE, "top", "--once")
             dashboard = await up.wait_for_output(r"dashboard +(\S+)#(\w+)")
             models = await run(server, "curl", "-sS", f"{dashboard[1]}api/models", "-H", f"x-token: {dashboard[2]}")
-            assert '"echo"' in models
+            assert '"tiny"' in models
             assert await up.stop(signal.SIGINT) == 0
     assert not [log.name for log in (tmp_path / ".segue/logs").iterdir() if key in log.read_text()]

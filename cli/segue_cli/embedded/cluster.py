@@ -437,6 +437,7 @@ class Cluster:
         # Later entries override earlier ones, and the spec's `worker_settings` override all others.
         settings = {
             "worker_id": planned.name,
+            "peer_port": "0",  # The workers could not share a port from the user's config file.
             "engine": self.spec.engine,
             "model": self._model_to_load(planned.model),
             "served_model_name": planned.model,

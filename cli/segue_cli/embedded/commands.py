@@ -135,12 +135,14 @@ def _require_local_address(host: str) -> None:
 
 def _refuse_listen_variables() -> None:
     """Refuse the variables that set a service's address. The cluster chooses every address, and would ignore them."""
+    variables = ["SEGUE_WORKER_PEER_PORT"]
     for service in SERVICES:
-        for variable in (f"SEGUE_{service.upper()}_LISTEN", f"SEGUE_{service.upper()}_METRICS_LISTEN"):
-            if os.environ.get(variable):
-                raise typer.BadParameter(
-                    f"unset {variable}: --host and --port set the API's address, and all others are on loopback"
-                )
+        variables += [f"SEGUE_{service.upper()}_LISTEN", f"SEGUE_{service.upper()}_METRICS_LISTEN"]
+    for variable in variables:
+        if os.environ.get(variable):
+            raise typer.BadParameter(
+                f"unset {variable}: --host and --port set the API's address, and all others are on loopback"
+            )
 
 
 class _EngineChoice(NamedTuple):

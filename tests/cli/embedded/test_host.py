@@ -65,7 +65,7 @@ def test_a_wrong_host_is_refused(serve: AsyncMock, host: str, message: str) -> N
     assert message in str(result.exception) and not serve.called
 
 
-@pytest.mark.parametrize("variable", ["SEGUE_INGRESS_LISTEN", "SEGUE_WORKER_METRICS_LISTEN"])
+@pytest.mark.parametrize("variable", ["SEGUE_INGRESS_LISTEN", "SEGUE_WORKER_METRICS_LISTEN", "SEGUE_WORKER_PEER_PORT"])
 def test_a_variable_that_would_be_ignored_is_refused(
     serve: AsyncMock, monkeypatch: pytest.MonkeyPatch, variable: str
 ) -> None:

@@ -31,6 +31,10 @@ def test_workers_split_the_gpu(tmp_path: Path, models: int, workers: int, share:
     assert env.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") == share
 
 
+def test_each_worker_picks_a_free_peer_port(tmp_path: Path) -> None:
+    assert worker_spec(tmp_path).env["SEGUE_WORKER_PEER_PORT"] == "0"
+
+
 def test_workers_split_only_the_cores_in_the_affinity_mask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 64)
     monkeypatch.setattr("os.sched_getaffinity", lambda _pid: set(range(6)))
