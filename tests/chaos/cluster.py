@@ -25,6 +25,7 @@ from segue_cli.embedded.cluster import Cluster, ClusterSpec
 from segue_cli.embedded.etcd import ETCD
 from segue_cli.embedded.minio import MINIO, MinioServer
 from segue_cli.embedded.polling import poll
+from segue_cli.embedded.ports import LOOPBACK, free_ports
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.chaos import batching, writer_rotation
 from tests.chaos.disks import Disk, mounted_disk
@@ -43,6 +44,7 @@ KEYS = {tenant: generate_key() for tenant in (*TEAMS, RARE_TENANT, GREEDY_TENANT
 _RECOVERY_TIMEOUT_S = 300.0
 _PROBE_TIMEOUT_S = 2.0
 _PROBE_INTERVAL_S = 0.5
+_WORKER_HOST = "127.0.0.2"  # See `FaultProxy.forward_peer_port`.
 
 
 @dataclass(eq=False)
@@ -227,15 +229,23 @@ class ChaosCluster(Cluster):
         self.proxies[name] = await self._proxy_stacks[name].enter_async_context(self._new_proxy(name, *_split(target)))
         return self.proxies[name].address
 
+    async def _proxy_worker(self, name: str, target: str) -> dict[str, str]:
+        """Start a worker's proxy, and return the worker's settings that send routers and peers through it."""
+        advertise = await self._proxy(name, target)
+        (peer_port,) = free_ports(1)
+        await self.proxies[name].forward_peer_port(peer_port)
+        return {"advertise": advertise, "peer_port": str(peer_port)}
+
     def _new_proxy(self, name: str, host: str, port: int) -> FaultProxy:
         return FaultProxy(host, port)
 
     async def _add_worker(self, index: int, shared_settings: Mapping[str, str]) -> None:
-        address = ServiceAddress.allocate()
+        port, metrics_port = free_ports(2)
+        address = ServiceAddress(f"{_WORKER_HOST}:{port}", f"{LOOPBACK}:{metrics_port}")
         disk = self.disks[f"disk-{index}"] = self._stack.enter_context(mounted_disk(self.spec.state / f"disk-{index}"))
         settings = {
             "worker_id": f"worker-{index}",
-            "advertise": await self._proxy(f"worker-{index}", address.target),
+            **await self._proxy_worker(f"worker-{index}", address.target),
             "model": str(self.model_folders[self.model]),
             "served_model_name": self.model,
             "chunk_dir": str(disk.chunk_dir),

@@ -132,6 +132,8 @@ class Report:
         departures = sum(item.fault.kind in _WORKER_LEAVES for item in self.injections)
         if departures >= _MIN_TRIES and not self.handovers:
             yield f"no stream was handed over in {departures} drains and freezes of a worker"
+        if departures >= _MIN_TRIES and not self.restored_tokens["peer"] and not self.without_storage:
+            yield f"no KV cache was read from a peer in {departures} drains and freezes of a worker"
         for kind in _MUST_SHOW:
             if self.without_storage and kind.component in STORES:
                 continue

@@ -22,7 +22,7 @@ def fault(component: str, action: str, target: str, duration_s: float = 0) -> Fa
     return Fault(at_s=0, kind=Kind(component, action), target=target, duration_s=duration_s)
 
 
-ATTEMPTS = [{"worker": f"worker-{index}", "restored_by_tier": {"ssd": {"tokens": 256}}} for index in range(2)]
+ATTEMPTS = [{"worker": f"worker-{index}", "restored_by_tier": {"peer": {"tokens": 256}}} for index in range(2)]
 PLAIN = Stream(prompt=[2], max_tokens=2, output=[7, 8], times=[0.0, 3.0, 5.0], outcome=Outcome.COMPLETED)
 RESUMED = replace(PLAIN, served={"attempt_details": ATTEMPTS})
 KILL = Injection(fault("worker", "SIGKILL", "worker-0"), started=2.5, streams=[RESUMED], recovery_s=9, longest_gap_s=2)
@@ -134,6 +134,7 @@ def test_a_gap_counts_from_the_fault_unless_another_fault_froze_the_stream() -> 
         (GOOD + report_of([], [FLOOD] * 4), "never refused"),
         (GOOD + report_of([], [replace(FLOOD, symptoms=0)] * 4, greedy_streams=[REFUSED]), "no visible effect"),
         (GOOD + report_of([], [DRAIN] * 4), "no stream was handed over"),
+        (replace(GOOD + report_of([], [DRAIN] * 4), handovers=1, restored_tokens=Counter(ssd=256)), "from a peer"),
         (report_of([PLAIN], [KILL, TAKEOVER]), "no KV cache was restored"),
         (report_of([RESUMED], [replace(KILL, streams=[PLAIN]), TAKEOVER]), "no stream was resumed"),
         (report_of([RESUMED], [KILL, replace(TAKEOVER, answers=[POLLED])]), "a reconnect and a takeover"),

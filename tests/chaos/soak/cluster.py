@@ -88,10 +88,9 @@ class SoakCluster(ChaosCluster):
     async def replace_spot_worker(self, worker: Replica) -> None:
         """Replace an exited worker by one with a new id, a new address and an empty disk, as a new pod has."""
         await asyncio.to_thread(shutil.rmtree, worker.child.spec.env["SEGUE_WORKER_CHUNK_DIR"], ignore_errors=True)
-        identity = {
-            "SEGUE_WORKER_WORKER_ID": f"{worker.name}.{next(self._replacements)}",
-            "SEGUE_WORKER_ADVERTISE": await self._proxy(worker.name, worker.address.target),
-        }
+        settings = await self._proxy_worker(worker.name, worker.address.target)
+        settings["worker_id"] = f"{worker.name}.{next(self._replacements)}"
+        identity = {f"SEGUE_WORKER_{name.upper()}": value for name, value in settings.items()}
         worker.child.spec = replace(worker.child.spec, env={**worker.child.spec.env, **identity})
         await self.restart(worker)
         await self.wait_in_service(worker)

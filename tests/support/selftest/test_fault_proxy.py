@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from segue_cli.embedded.polling import poll
+from segue_cli.embedded.ports import free_ports
 from tests.support.fault_proxy import Direction, FaultProxy
 
 TIMEOUT_S = 60.0
@@ -197,6 +198,23 @@ async def test_refuse_then_heal() -> None:
         reader, writer = await asyncio.open_connection(proxy.host, proxy.port)
         assert await exchange(reader, writer, b"ok") == b"ok"
         writer.close()
+
+
+async def test_a_peer_port_shares_the_faults_and_its_drops_count_once_they_are_used() -> None:
+    port, peer_port = free_ports(2)
+    server = await asyncio.start_server(Echo().serve, "127.0.0.2", peer_port)
+    async with server, FaultProxy("127.0.0.2", port) as proxy:
+        await proxy.forward_peer_port(peer_port)
+        reader, writer = await asyncio.open_connection(proxy.host, peer_port)
+        assert await exchange(reader, writer, b"ok") == b"ok"
+        with proxy.drop_connections():
+            assert proxy.unnoticed_drops == 0
+            writer.write(b"lost")
+            async for _ in poll("the drop counts", TIMEOUT_S):
+                if proxy.unnoticed_drops == 1:
+                    break
+        with pytest.raises(ConnectionResetError):
+            await asyncio.wait_for(reader.readexactly(1), TIMEOUT_S)
 
 
 async def test_a_dead_target_resets_the_client() -> None:
