@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 import re
+import ssl
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
 import grpc
+import httpx2
 import pytest
 from google.protobuf import descriptor_pool
 from grpc_health.v1 import health_pb2  # noqa: F401 - adds its descriptors to the pool
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from segue.continuation.chunking import CHUNK_TOKENS
+from segue.continuation.keys import ObjectKey
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import (
     catalog_pb2,  # noqa: F401 - adds the Catalog service to DESCRIPTORS
@@ -35,11 +39,13 @@ from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from segue_cli.demo.admin_client import read_metric
 from segue_cli.embedded.polling import poll
+from segue_worker.kv_transfer.tiers.peer.protocol import EPOCH_HEADER
 from tests.e2e.support import TIMEOUT_S, deploy_tiny, next_turn, print_log, random_prompt, recorded_attempts, run_segue
 from tests.e2e.test_debug_commands import check_every_command
 from tests.support.certificates import Pki, transport_in
 from tests.support.deployment import Deployment
-from tests.support.router_client import Tenant, generate_request
+from tests.support.peer_restore import check_restore_from_peer
+from tests.support.router_client import Tenant
 
 pytestmark = pytest.mark.slow
 
@@ -138,6 +144,21 @@ async def status(channel: grpc.aio.Channel, path: str, request: bytes = b"") -> 
     return grpc.StatusCode.OK
 
 
+async def peer_port_status(
+    method: str, endpoint: registration_pb2.Endpoint, key: ObjectKey, context: ssl.SSLContext | None
+) -> int:
+    """Send one request to a worker's peer port, in plaintext if there is no TLS context."""
+    scheme = "https" if context else "http"
+    async with httpx2.AsyncClient(verify=context or True, trust_env=False, timeout=TIMEOUT_S) as client:
+        response = await client.request(
+            method,
+            f"{scheme}://127.0.0.1:{endpoint.peer_port}/{key.text}",
+            headers={EPOCH_HEADER: str(endpoint.epoch)},
+            extensions={"sni_hostname": Role.WORKER.server_name},
+        )
+    return response.status_code
+
+
 async def served_methods(secured: Secured, server: Role) -> list[str]:
     async with secured.channel(Role.VIEWER, server) as channel:
         stub: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
@@ -157,20 +178,12 @@ async def chat_and_store_a_response(deployment: Deployment) -> None:
 
 
 async def restore_from_a_peer(secured: Secured, seed: int) -> None:
-    """Run a stored prompt on the other worker, with an offer that names its first worker as the only source."""
-    cluster = secured.deployment.cluster
-    prompt, home, chain = await secured.store_prompt(seed)
-    for entry in chain:
-        for receipt in entry.chunk.receipts:
-            entry.replicas.add(worker=home, group=receipt.group)
-        entry.chunk.ClearField("receipts")
-    (other,) = set(cluster.workers) - {home}
-    request = generate_request("tiny", secured.tenant, prompt, deadline_ms=120_000).request
-    async with secured.channel(Role.OPERATOR, Role.WORKER, other) as channel:
-        generate = worker_pb2.WorkerGenerateRequest(request=request, chain=chain)
-        events = [event async for event in worker_pb2_grpc.WorkerStub(channel).Generate(generate, timeout=TIMEOUT_S)]
-    (share,) = events[-1].result.usage.restored_by_tier
-    assert "PEER" in str(share) and share.tokens == 2 * CHUNK_TOKENS
+    async with (
+        secured.channel(Role.OPERATOR, Role.CATALOG) as catalog,
+        secured.channel(Role.OPERATOR, Role.WORKER, "worker-0") as sender,
+        secured.channel(Role.OPERATOR, Role.WORKER, "worker-1") as receiver,
+    ):
+        await check_restore_from_peer("tiny", seed, catalog=catalog, sender=sender, receiver=receiver)
 
 
 @pytest.mark.long
@@ -262,12 +275,11 @@ async def test_viewer_sees_no_chunk_hash_or_salt(secured: Secured) -> None:
     assert await digests_seen_by(Role.OPERATOR) > public
 
 
-async def test_reading_a_prompt_joining_as_a_worker_and_purging_are_refused(secured: Secured) -> None:
+async def test_reading_a_prompt_joining_as_a_worker_and_purging_are_refused(secured: Secured, tmp_path: Path) -> None:
     _, home, chain = await secured.store_prompt(seed=6)
     chunk = chain[0].chunk
     endpoint = await secured.endpoint(home)
-    fetch = worker_pb2.FetchChunkRequest(
-        epoch=endpoint.epoch,
+    key = ObjectKey(
         fingerprint=endpoint.models[0],
         owner=chunk.owner,
         hash=chunk.hash,
@@ -277,7 +289,6 @@ async def test_reading_a_prompt_joining_as_a_worker_and_purging_are_refused(secu
     rogue = registration_pb2.Endpoint(worker="rogue", address="127.0.0.1:1", models=endpoint.models)
     attacks = (
         (Role.CATALOG, "segue.v1.Catalog/ListChunks", chunks_pb2.ListChunksRequest()),
-        (Role.WORKER, "segue.v1.Worker/FetchChunk", fetch),
         (Role.CATALOG, "segue.v1.Catalog/Register", registration_pb2.RegisterRequest(endpoint=rogue, names=["tiny"])),
         (Role.CATALOG, "segue.v1.Catalog/Purge", maintenance_pb2.PurgeRequest(owner=chunk.owner)),
     )
@@ -289,8 +300,27 @@ async def test_reading_a_prompt_joining_as_a_worker_and_purging_are_refused(secu
             expected = f"call denied method={method} role={caller}" if caller else "PEER_DID_NOT_RETURN_A_CERTIFICATE"
             await secured.wait_for_log(expected)
             secured.log.clear()
-    async with secured.channel(Role.WORKER, Role.WORKER, home) as peer:
-        assert await status(peer, "/segue.v1.Worker/FetchChunk", fetch.SerializeToString()) is grpc.StatusCode.OK
+
+    transports = {str(role): secured.pki(role) for role in Role if role is not Role.WORKER}
+    transports["unknown"] = transport_in(tmp_path, secured.pki.authority.issue("admin"))
+    for name, transport in transports.items():
+        for method in ("GET", "POST"):
+            before = await secured.metric(Role.WORKER, "rpc_denied_total", home)
+            context = transport.tls.current().client_context
+            assert await peer_port_status(method, endpoint, key, context) == HTTPStatus.FORBIDDEN
+            assert await secured.metric(Role.WORKER, "rpc_denied_total", home) == before + 1
+            await secured.wait_for_log(f"call denied method=peer_port role={name}")
+            secured.log.clear()
+
+    anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anonymous.load_verify_locations(cadata=secured.pki.authority.certificate.decode())
+    for context, reason in ((anonymous, "PEER_DID_NOT_RETURN_A_CERTIFICATE"), (None, "HTTP_REQUEST")):
+        with pytest.raises((httpx2.TransportError, ssl.SSLError)):
+            await peer_port_status("GET", endpoint, key, context)
+        await secured.wait_for_log(f"[SSL: {reason}]")
+
+    context = secured.pki(Role.WORKER).tls.current().client_context
+    assert await peer_port_status("GET", endpoint, key, context) == HTTPStatus.OK
 
 
 async def test_every_rpc_with_every_role_and_without_a_certificate(secured: Secured, tmp_path: Path) -> None:

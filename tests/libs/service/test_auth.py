@@ -18,7 +18,7 @@ from google.protobuf.json_format import ParseDict
 
 from segue.contracts.v1 import catalog_pb2, cleanup_pb2, decisions_pb2, router_pb2, worker_pb2
 from segue.secrets.certificates import Authority, Issued
-from segue.service.access import ALLOWED_ROLES, HIDDEN_FROM_VIEWERS, Role
+from segue.service.access import ALLOWED_ROLES, HIDDEN_FROM_VIEWERS, PEER_PORT_ROLES, Role
 from segue.service.auth.tls_files import TlsFileError
 from segue.service.channel import open_channel
 from segue.service.grpc_server import GrpcServer
@@ -147,7 +147,6 @@ RPCS_BY_ROLE = {
     },
     Role.WORKER: {
         HEALTH_CHECK,
-        *rpcs("Worker", "FetchChunk"),
         *rpcs("Catalog", "Register", "KeepAlive", "Deregister", "WatchEndpoints", "PutBundle"),
         *rpcs("Catalog", "Lookup", "Publish", "RecordUse", "GetCleanupRules", "ConfirmPurges"),
     },
@@ -166,6 +165,7 @@ RPCS_BY_ROLE = {
 async def test_a_role_may_call_exactly_its_rpcs(role: Role) -> None:
     allowed = {path for path, roles in ALLOWED_ROLES.items() if role in roles and not path.startswith("/test.")}
     assert allowed == RPCS_BY_ROLE[role]
+    assert (role in PEER_PORT_ROLES) == (role is Role.WORKER)
 
 
 HEARTBEAT = {
