@@ -171,6 +171,8 @@ class PeerConnections:
                     raise _ERROR_TYPES.get(response.status, ServerFailedError)(f"{request}: {reason}")
                 yield Body(connection, response)
         except (OSError, http.client.HTTPException) as error:
+            if response is None:  # If the network has silently lost this connection, it has probably lost the others.
+                self._close_idle(request.address)
             raise self._translate(error, request, transfer) from error
         finally:
             is_fully_read = response is not None and response.length == 0
@@ -213,6 +215,12 @@ class PeerConnections:
             self._idle.append(connection)
             if len(self._idle) > _MAX_IDLE_CONNECTIONS:
                 self._idle.pop(0).close()
+
+    def _close_idle(self, address: str) -> None:
+        with self._lock:
+            for connection in [idle for idle in self._idle if idle.address == address]:
+                self._idle.remove(connection)
+                connection.close()
 
     def _translate(self, error: Exception, request: Request, transfer: Transfer) -> TierError:
         if transfer.is_set():

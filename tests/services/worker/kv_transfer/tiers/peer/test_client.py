@@ -125,12 +125,16 @@ async def test_connections_are_reused(served: ServedPeer, link: FaultyLink, larg
     assert link.proxy.accepted == 1
 
 
-def test_each_running_read_has_its_own_connection(served: ServedPeer, link: FaultyLink, large) -> None:
+def test_each_running_read_has_a_connection_and_one_timeout_replaces_them_all(served, link: FaultyLink, large) -> None:
     peer = served.connect(link.proxy.address)
     with ThreadPoolExecutor(4) as threads, stalled(os, "preadv"):
         reads = [threads.submit(delivers, peer, *large) for _ in range(4)]
         wait_until(lambda: served.chunks.counts.streams == 4)
     assert all(future.result() for future in reads) and link.proxy.accepted == 4
+
+    with stalled(os, "preadv"), pytest.raises(TierTimeoutError):
+        read(peer, large.expected, 0.1)
+    assert delivers(peer, *large) and link.proxy.accepted == 5
 
 
 def test_idle_clients_cannot_use_up_the_connections(served: ServedPeer, link: FaultyLink, large, monkeypatch) -> None:
