@@ -11,6 +11,11 @@ timed from the checkpointer's `enqueue` until every chunk is hashed and in RAM. 
 `reserve` to its `finish_load`. Each kind of transfer is a row of the results. A row runs without background writes,
 and alternates with its baseline, after one round of warm-up.
 
+The network rows also report the event loop, the GIL and the memory of this process (`worker`) and of the `peer`. With
+the first engine, they run in two more sets of rounds, which would distort the other figures. One set times the GIL,
+which needs CPython 3.11 and a C compiler. In the other, both processes stream tokens. The peer sends nothing during a
+restore from S3, so its gaps between tokens then show the effect of busy cores alone.
+
 With `--tls`, the workers use mutual TLS and MinIO serves HTTPS. The peer's baseline stays unencrypted.
 """
 
@@ -18,34 +23,34 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import itertools
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
 import tempfile
-import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 from unittest.mock import Mock, patch
 
 import numpy as np
 import torch
 
-from benchmarks.support.cpu import cpu_seconds
+from benchmarks.support import gil_meter
 from benchmarks.support.kv_baselines import Baselines
+from benchmarks.support.kv_meter import Meter, Sample, Samples
+from benchmarks.support.kv_token_gaps import STEP_MS, echo_worker, summarize_gaps, watch_tokens
 from benchmarks.support.modelless_engine import ModellessEngine
-from benchmarks.support.report import progress, save_report, spread
+from benchmarks.support.report import format_spread, print_table, progress, save_report, spread
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.continuation.layout import LayerSpec, Layout
+from segue.continuation.layout import LayerGroup, LayerSpec, Layout
 from segue.protocol.catalog_facts import Chunk, ChunkEntry, Receipt, Replica
 from segue.protocol.messages import AssignmentId, GenerationRequest, Tier
 from segue.s3.async_client import AsyncS3Client
@@ -80,12 +85,14 @@ from tests.support.paths import REPO_ROOT
 from tests.support.processes import descendants
 from tests.support.random_models import write_random_model
 
-LAYOUT = Layout.from_layers([LayerSpec(index, None, 8, 128, "bfloat16") for index in range(32)])
+LAYERS = 32
+KV_HEADS = 8
 VLLM_MODEL = {"num_hidden_layers": 16, "num_attention_heads": 8, "num_key_value_heads": 8, "head_dim": 128}
-CHUNK_BYTES = CHUNK_TOKENS * LAYOUT.bytes_per_token
 LMCACHE = REPO_ROOT / ".venvs/lmcache/bin/lmcache"
 PEER = "peer"
 TIMEOUT_S = 600.0
+IDLE_S = 1.0  # The length of a round of the control, in which tokens stream without a transfer.
+PAUSE_S = 5 * STEP_MS / 1e3  # Around a restore, so that no gap between tokens includes the benchmark's own work.
 
 HOST_COPIES = {
     "capture": ("pages to RAM tier",),
@@ -101,43 +108,8 @@ but not MinIO's. The disk uses DMA, and on a GPU so do the copies from and to pa
 
 LMCACHE_ADAPTERS = {"lmcache": {}, "lmcache_direct": {"use_odirect": True}}
 
-
-class Sample(NamedTuple):
-    """One transfer of all chunks. `cpu_seconds` is by role, and `growth_bytes` is this process's peak of new memory."""
-
-    seconds: float
-    cpu_seconds: dict[str, float]
-    growth_bytes: int
-
-
-class Meter:
-    """Records samples by name. `pids` has the processes of each role whose CPU time counts."""
-
-    def __init__(self, pids: dict[str, list[int]]) -> None:
-        self.pids = pids
-        self.samples: dict[str, list[Sample]] = defaultdict(list)
-
-    @contextmanager
-    def timed(self, name: str) -> Iterator[None]:
-        Path("/proc/self/clear_refs").write_text("5")  # This resets the peak to the current size.
-        resident = peak_resident_bytes()
-        before = self._cpu_seconds()
-        started = time.perf_counter()
-        yield
-        seconds = time.perf_counter() - started
-        used = {role: total - before[role] for role, total in self._cpu_seconds().items()}
-        self.samples[name].append(Sample(seconds, used, peak_resident_bytes() - resident))
-
-    async def baseline(self, row: str, work: Callable[[], None]) -> None:
-        with self.timed(f"{row} baseline"):
-            await asyncio.to_thread(work)
-
-    def _cpu_seconds(self) -> dict[str, float]:
-        return {role: sum(map(cpu_seconds, pids)) for role, pids in self.pids.items()}
-
-
-def peak_resident_bytes() -> int:
-    return int(re.findall(r"VmHWM:\s*(\d+) kB", Path("/proc/self/status").read_text())[0]) << 10
+NETWORK_ROWS = {"s3_store": ("worker",), "peer_restore": ("worker", "peer"), "s3_restore": ("worker",)}
+"""The worker processes that take part in each transfer over the network."""
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -181,9 +153,14 @@ class Rig:
     engine: Engine
     storage: Storage
     settings: StorageSettings
-    baselines: Baselines
+    baselines: Baselines | None
     meter: Meter
     chunks: int
+    chunk_bytes: int
+
+    @property
+    def gigabytes(self) -> float:
+        return self.chunks * self.chunk_bytes / 1e9
 
     async def prefill(self) -> None:
         events: list[EngineEvent] = []
@@ -215,7 +192,7 @@ class Rig:
                 await captured
             await checkpointer.aclose()
         assert len(tiers.local.ram.objects()) == self.chunks
-        await self.meter.baseline("capture", self.baselines.copy_and_hash)
+        await self._baseline("capture", Baselines.copy_and_hash)
 
     @contextmanager
     def objects(self) -> Iterator[list[BorrowedObject]]:
@@ -228,7 +205,7 @@ class Rig:
 
     async def store_on_ssd(self) -> None:
         local = self.storage.tiers.local
-        assert local.ssd is not None
+        assert local.ssd is not None and self.baselines is not None
         for key in local.ssd.objects():
             local.ssd.remove(key, timeout_s=TIMEOUT_S)
         with (
@@ -242,7 +219,7 @@ class Rig:
         await until(lambda: not local.pending_writes)
         assert len(local.ssd.objects()) == self.chunks
         self.baselines.delete_files()
-        await self.meter.baseline("ssd_store", self.baselines.write_files)
+        await self._baseline("ssd_store", Baselines.write_files)
 
     async def store_in_s3(self) -> None:
         store = self.storage.tiers.store
@@ -259,19 +236,21 @@ class Rig:
             with self.meter.timed("s3_store"):
                 uploads = (asyncio.wrap_future(executor.submit(upload, cached)) for cached in objects)
                 self._receipts = await asyncio.gather(*uploads)
-        await self.meter.baseline("s3_store", self.baselines.upload)
+        await self._baseline("s3_store", Baselines.upload)
 
     async def restore_from_each_tier(self) -> None:
-        local = self.storage.tiers.local
-        baselines = self.baselines
-        await self._restore("ssd_restore", Tier.SSD, baselines.restore_from_files)
-        with patch.object(local, "ssd", None):
-            sizes = [receipt.size for receipt in self._receipts]
-            await self._restore("peer_restore", Tier.PEER, partial(baselines.restore_from_peer, sizes))
-            await self._restore("s3_restore", Tier.OBJECT, baselines.restore_from_s3)
-            await self._restore("ram_restore", Tier.RAM, baselines.copy)
+        await self._restore("ssd_restore", Tier.SSD, Baselines.restore_from_files)
+        await self.restore_over_network()
+        with patch.object(self.storage.tiers.local, "ssd", None):
+            await self._restore("ram_restore", Tier.RAM, Baselines.copy)
 
-    async def _restore(self, row: str, tier: Tier, baseline: Callable[[], None]) -> None:
+    async def restore_over_network(self) -> None:
+        sizes = [receipt.size for receipt in self._receipts]
+        with patch.object(self.storage.tiers.local, "ssd", None):
+            await self._restore("peer_restore", Tier.PEER, partial(Baselines.restore_from_peer, sizes=sizes))
+            await self._restore("s3_restore", Tier.OBJECT, Baselines.restore_from_s3)
+
+    async def _restore(self, row: str, tier: Tier, baseline: Callable[[Baselines], None]) -> None:
         """Time one restore of the whole prompt from `tier`, and then its baseline."""
         # The chain names a remote copy only in that tier, so that the restore cannot choose another.
         chain = []
@@ -288,15 +267,22 @@ class Rig:
         if tier is not Tier.RAM:
             self._empty_ram()
         loaded: list[LoadedChunk] = []
+        await asyncio.sleep(PAUSE_S)
         with patch.object(self.storage.checkpointer, "enqueue_restored", lambda *_: None), self.meter.timed(row):
             wanted = engine.reserve(assignment, self._request, chain=chain).chunks_to_restore
             plan = RestorePlan(assignment, last.fingerprint, last.owner, last.end, engine.plan_load(assignment, wanted))
             outcome = await self.storage.restorer.restore(plan, loaded.append, asyncio.Event())
             usable = engine.finish_load(assignment, outcome.boundary)
+        await asyncio.sleep(PAUSE_S)
         engine.release(assignment)
         assert (outcome.end, usable) == (RestoreEnd.DONE, last.end), outcome
         assert [chunk.tier for chunk in loaded] == [tier] * self.chunks, loaded
-        await self.meter.baseline(row, baseline)
+        await self._baseline(row, baseline)
+
+    async def _baseline(self, row: str, work: Callable[[Baselines], None]) -> None:
+        if self.baselines is not None:
+            with self.meter.timed(f"{row} baseline"):
+                await asyncio.to_thread(work, self.baselines)
 
     def _empty_ram(self) -> None:
         ram = self.storage.tiers.local.ram
@@ -304,38 +290,38 @@ class Rig:
             ram.remove(key)
 
 
-def measure_lmcache(meter: Meter, chunks: int, scratch: Path) -> None:
+def measure_lmcache(meter: Meter, chunks: int, chunk_bytes: int, scratch: Path) -> None:
     """Store and load as many bytes with LMCache's native file adapter, after its own round of warm-up."""
     folder = scratch / "lmcache"
     report = scratch / "lmcache.json"
     for name, options in LMCACHE_ADAPTERS.items():
         adapter = json.dumps({"type": "fs_native", "base_path": str(folder), **options})
         command = [str(LMCACHE), "bench", "l2", "--l2-adapter", adapter, "--format=json", f"--output={report}"]
-        command += [f"--num-keys={chunks}", f"--data-size-kb={CHUNK_BYTES >> 10}", "--l1-align-bytes=4096"]
+        command += [f"--num-keys={chunks}", f"--data-size-kb={chunk_bytes >> 10}", "--l1-align-bytes=4096"]
         finished = subprocess.run(command, capture_output=True, text=True, env=os.environ | {"DO_NOT_TRACK": "1"})
         if finished.returncode:
             raise RuntimeError(f"{LMCACHE} failed; pass --no-lmcache to run without it:\n{finished.stderr}")
         sections = {section.get("operation"): section for section in json.loads(report.read_text())["metrics"].values()}
         for operation, row in (("Store", "ssd_store"), ("Load", "ssd_restore")):
             assert sections[operation]["total_success"] == chunks, sections[operation]
-            meter.samples[f"{row} {name}"].append(Sample(sections[operation]["duration_avg_ms"] / 1e3, {}, 0))
+            meter.samples[f"{row} {name}"].append(Sample(sections[operation]["duration_avg_ms"] / 1e3))
         shutil.rmtree(folder)
 
 
-async def native_engine(tokens: int, scratch: Path) -> Engine:
+async def native_engine(layout: Layout[LayerGroup], tokens: int, scratch: Path) -> Engine:
     page_size = WorkerSettings.model_fields["page_size"].default
-    kv = KVCache(LAYOUT, {LAYOUT.groups[0].name: tokens // page_size}, page_size, torch.device("cpu"))
+    kv = KVCache(layout, {layout.groups[0].name: tokens // page_size}, page_size, torch.device("cpu"))
     for seed, tensor in enumerate((*kv.keys.values(), *kv.values.values())):
         words = tensor.view(torch.int64).numpy()
         words[:] = np.random.PCG64(seed).random_raw(words.shape)
     return ModellessEngine(kv)
 
 
-async def vllm_engine(tokens: int, scratch: Path) -> Engine:
+async def vllm_engine(layout: Layout[LayerGroup], tokens: int, scratch: Path) -> Engine:
     folder = write_random_model(
         scratch / "model", "llama", hidden_size=64, max_position_embeddings=tokens, **VLLM_MODEL
     )
-    sizes = {"kv_cache_bytes": (tokens + CHUNK_TOKENS) * LAYOUT.bytes_per_token, "lanes": 1}
+    sizes = {"kv_cache_bytes": (tokens + CHUNK_TOKENS) * layout.bytes_per_token, "lanes": 1}
     return await load_vllm_engine(WorkerSettings.model_validate(vllm_settings() | sizes | {"model": str(folder)}))
 
 
@@ -351,15 +337,23 @@ class Services:
     minio_pid: int
     settings: dict[str, str]
     transport: Transport
+    router_tls_folder: Path | None
 
 
-async def open_rig(name: str, chunks: int, scratch: Path, services: Services, stack: AsyncExitStack) -> Rig:
-    engine = await ENGINES[name]((chunks + 1) * CHUNK_TOKENS, scratch)
+async def open_rig(
+    name: str, args: argparse.Namespace, scratch: Path, services: Services, stack: AsyncExitStack
+) -> Rig:
+    layout = Layout.from_layers(
+        [LayerSpec(index, None, args.kv_heads, 128, "bfloat16") for index in range(args.layers)]
+    )
+    chunks = args.chunks
+    chunk_bytes = CHUNK_TOKENS * layout.bytes_per_token
+    engine = await ENGINES[name](layout, (chunks + 1) * CHUNK_TOKENS, scratch)
     stack.push_async_callback(engine.aclose)
     info = engine.describe()
-    assert info.layout.groups[0].stored_bytes(CHUNK_TOKENS) == CHUNK_BYTES, info.layout
+    assert info.layout.groups[0].stored_bytes(CHUNK_TOKENS) == chunk_bytes, info.layout
     # Half of the RAM tier may wait for the SSD. A row has one source, so there is nothing to hedge with.
-    tiers = {"ram_bytes": 2 * (chunks + 1) * CHUNK_BYTES, "chunk_dir": scratch / "ssd", "chunk_dir_free": 0}
+    tiers = {"ram_bytes": 2 * (chunks + 1) * chunk_bytes, "chunk_dir": scratch / "ssd", "chunk_dir_free": 0}
     settings = storage_settings(WorkerSettings.model_validate(services.settings | tiers), info.layout)
     catalog = open_channel(services.settings["catalog"], services.transport, Role.CATALOG)
     storage = await open_storage(
@@ -372,35 +366,46 @@ async def open_rig(name: str, chunks: int, scratch: Path, services: Services, st
         tls=services.transport.tls,
     )
     stack.push_async_callback(storage.aclose)
-    pids = {"worker": [os.getpid()], "minio": [services.minio_pid]}
+    pids = {"minio": [services.minio_pid]}
     copy_threads = machine.usable_cores()
     if isinstance(engine, VllmEngine):
         pids["vllm"] = [engine.process.pid, *descendants(engine.process.pid)]
         copy_threads = COPY_THREADS
-    files = scratch / "bare"
-    files.mkdir()
-    copy_threads = min(copy_threads, settings.restore.concurrent_loads)
-    baselines = Baselines(chunks, CHUNK_BYTES, settings, copy_threads, files, services.minio, settings.s3.ca_file)
-    return Rig(engine, storage, settings, baselines, Meter(pids), chunks)
+    meter = Meter(pids)
+    gil = gil_meter.GilMeter(scratch / "worker.gil")
+    stack.enter_context(gil.attached())
+    meter.add_worker("worker", os.getpid(), gil)
+    baselines = None
+    if not args.network_only:
+        files = scratch / "bare"
+        files.mkdir()
+        copy_threads = min(copy_threads, settings.restore.concurrent_loads)
+        baselines = Baselines(chunks, chunk_bytes, settings, copy_threads, files, services.minio, settings.s3.ca_file)
+    return Rig(engine, storage, settings, baselines, meter, chunks, chunk_bytes)
 
 
-async def start_peer(rig: Rig, folder: Path, services: Services, stack: AsyncExitStack) -> None:
-    """Start a worker process that has the rig's objects in its RAM."""
+async def start_peer(rig: Rig, folder: Path, services: Services, stack: AsyncExitStack) -> str:
+    """Start a worker process that has the rig's objects in its RAM. Return the address of its `echo_worker`."""
     await asyncio.to_thread(folder.mkdir)
     with rig.objects() as objects:
         for index, cached in enumerate(objects):
             (folder / str(index)).write_bytes(cached.view.data)
-    (rig.baselines.peer_port,) = free_ports(1)
-    settings = {"model": "tiny", "kv_cache_bytes": "4MiB", "worker_id": PEER, "shutdown_grace_s": "1"}
-    settings |= {"ram_bytes": str(rig.settings.ram_bytes), "cache_dir": str(folder.with_name("models"))}
+    (bare_port,) = free_ports(1)
+    if rig.baselines is not None:
+        rig.baselines.peer_port = bare_port
+    echo_target = ServiceAddress.allocate().target
+    gil_file = folder.with_suffix(".gil")
+    settings = {"engine": "echo", "worker_id": PEER, "shutdown_grace_s": "1", "ram_bytes": str(rig.settings.ram_bytes)}
     spec = service_spec("worker", ServiceAddress.allocate(), services.settings | settings, restart=False)
-    argv = (sys.executable, "-m", "benchmarks.support.kv_peer", str(folder), str(rig.baselines.peer_port))
-    peer = await services.supervisor.start(replace(spec, argv=argv, cwd=REPO_ROOT))
+    argv = (sys.executable, "-m", "benchmarks.support.kv_peer", str(folder), str(bare_port), echo_target, str(gil_file))
+    env = {**spec.env, **gil_meter.preload_environment()}
+    peer = await services.supervisor.start(replace(spec, argv=argv, env=env, cwd=REPO_ROOT))
     stack.push_async_callback(services.supervisor.stop, peer)
     await asyncio.to_thread(shutil.rmtree, folder)
     await until(lambda: rig.storage.tiers.peers.find(PEER))
     assert peer.pid is not None
-    rig.meter.pids["peer"] = [peer.pid]
+    rig.meter.add_worker("peer", peer.pid, gil_meter.GilMeter(gil_file))
+    return echo_target
 
 
 async def measure_engine(name: str, args: argparse.Namespace, scratch: Path, services: Services) -> dict[str, Any]:
@@ -412,28 +417,102 @@ async def measure_engine(name: str, args: argparse.Namespace, scratch: Path, ser
     async def restore_beside_lmcache() -> None:
         await rig.restore_from_each_tier()
         await rig.store_on_ssd()
-        await asyncio.to_thread(measure_lmcache, rig.meter, args.chunks, scratch)
+        await asyncio.to_thread(measure_lmcache, rig.meter, rig.chunks, rig.chunk_bytes, scratch)
 
     async with AsyncExitStack() as stack:
         progress(f"{name}: start")
-        rig = await open_rig(name, args.chunks, scratch, services, stack)
+        rig = await open_rig(name, args, scratch, services, stack)
         await repeat(rig.prefill, 1)
-        await repeat(rig.capture)
         # Writes to the SSD and to S3 do not involve the engine, so they are measured only with the first engine.
         is_first = name == args.engines[0]
-        for store in (rig.store_on_ssd, rig.store_in_s3):
-            await repeat(store, args.rounds + 1 if is_first else 1)
-        await start_peer(rig, scratch / "peer", services, stack)
-        if is_first and args.lmcache:
+        stores = args.rounds + 1 if is_first else 1
+        if args.network_only:
+            await repeat(rig.capture, 1)
+        else:
+            await repeat(rig.capture)
+            await repeat(rig.store_on_ssd, stores)
+        await repeat(rig.store_in_s3, stores)
+        peer_echo_target = await start_peer(rig, scratch / "peer", services, stack)
+        if args.network_only:
+            await repeat(rig.restore_over_network)
+        elif is_first and args.lmcache:
             await repeat(rig.restore_from_each_tier, 1)
             await repeat(restore_beside_lmcache, args.rounds)
         else:
             await repeat(rig.restore_from_each_tier)
-    samples = {row: values[-args.rounds :] for row, values in rig.meter.samples.items() if len(values) >= args.rounds}
-    return {row: summarize(row, samples, args.chunks * CHUNK_BYTES / 1e9) for row in HOST_COPIES if row in samples}
+        results = summarize_rows(rig.meter.take_samples(), args.rounds, rig.gigabytes)
+
+        rig.baselines = None
+        if is_first and gil_meter.is_preloaded():
+            progress(f"{name}: time the GIL")
+            for row, by_role in (await measure_gil_time(rig, args.rounds)).items():
+                results[row]["gil_s_per_gb"] = by_role
+        if is_first:
+            progress(f"{name}: stream tokens")
+            results["token_gaps_ms"] = await measure_token_gaps(rig, args.rounds, peer_echo_target, services)
+    return results
 
 
-def summarize(row: str, samples: dict[str, list[Sample]], gigabytes: float) -> dict[str, Any]:
+async def measure_gil_time(rig: Rig, rounds: int) -> dict[str, Any]:
+    """Return the CPU seconds per GB for which the GIL is held, by network row and role."""
+    with rig.meter.timing_gil():
+        for _ in range(rounds):
+            await rig.restore_over_network()
+        for _ in range(rounds):
+            await rig.store_in_s3()
+    samples = rig.meter.take_samples()
+    return {
+        row: {role: spread(sample.workers[role].gil_s / rig.gigabytes for sample in samples[row]) for role in roles}
+        for row, roles in NETWORK_ROWS.items()
+    }
+
+
+async def measure_token_gaps(rig: Rig, rounds: int, peer_echo_target: str, services: Services) -> dict[str, Any]:
+    """Return the gaps between tokens by row and role. The row `idle` is the control."""
+    targets = {"worker": ServiceAddress.allocate().target, "peer": peer_echo_target}
+    async with (
+        echo_worker(targets["worker"], services.transport),
+        watch_tokens(targets, services.router_tls_folder) as arrivals_s,
+    ):
+        for _ in range(rounds):
+            with rig.meter.timed("idle"):
+                await asyncio.sleep(IDLE_S)
+            await asyncio.sleep(PAUSE_S)
+            await rig.restore_over_network()
+    return {
+        row: {role: summarize_gaps(arrivals_s[role], samples) for role in targets}
+        for row, samples in rig.meter.take_samples().items()
+    }
+
+
+def summarize_rows(samples: Samples, rounds: int, gigabytes: float) -> dict[str, Any]:
+    """Describe each row that has run for `rounds` after its warm-up."""
+    measured = {name: values[-rounds:] for name, values in samples.items()}
+    results = {}
+    for row in HOST_COPIES:
+        if len(samples.get(row, ())) > rounds:
+            results[row] = summarize(row, measured, gigabytes)
+            for role in NETWORK_ROWS.get(row, ("worker",)):
+                for figure, value in summarize_worker(role, samples[row][0], measured[row], gigabytes).items():
+                    results[row].setdefault(figure, {})[role] = value
+    return results
+
+
+def summarize_worker(role: str, warm_up: Sample, samples: Sequence[Sample], gigabytes: float) -> dict[str, Any]:
+    """Describe one worker process in a row. It keeps freed memory, so its buffers show mainly in the warm-up."""
+    usages = [sample.workers[role] for sample in samples]
+    summary = {
+        "loop_cpu_percent": spread(100 * sample.workers[role].loop_s / sample.cpu_seconds[role] for sample in samples),
+        "peak_memory_mib": max(usage.peak_bytes for usage in (warm_up.workers[role], *usages)) >> 20,
+        "warm_up_memory_growth_mib": warm_up.workers[role].growth_bytes >> 20,
+        "memory_growth_mib": max(usage.growth_bytes for usage in usages) >> 20,
+    }
+    if gil_meter.is_preloaded():
+        summary["gil_acquisitions_per_gb"] = spread(usage.gil_acquisitions / gigabytes for usage in usages)
+    return summary
+
+
+def summarize(row: str, samples: Samples, gigabytes: float) -> dict[str, Any]:
     """Describe a row and each of its rivals. A ratio is Segue's speed over the rival's, within one round."""
 
     def describe(values: Sequence[Sample]) -> dict[str, Any]:
@@ -447,7 +526,6 @@ def summarize(row: str, samples: dict[str, list[Sample]], gigabytes: float) -> d
 
     own = samples[row]
     summary = describe(own) | {"host_copies": HOST_COPIES[row]}
-    summary["memory_growth_mib"] = max(value.growth_bytes for value in own) >> 20
     for rival in ("baseline", *LMCACHE_ADAPTERS):
         values = samples.get(f"{row} {rival}")
         if values:
@@ -478,6 +556,34 @@ def table(results: dict[str, dict[str, Any]]) -> Iterator[str]:
         if rival in own:
             speeds = map(ranged, (own["gb_per_s"], own[rival]["gb_per_s"], own[rival]["ratio"]))
             yield f"| `{row}` against `{rival}` | {engine} | {' | '.join(speeds)} | | | |"
+
+
+def print_network_tables(results: dict[str, Any]) -> None:
+    """Print the first engine's network rows by process, and the gaps between tokens."""
+    columns: list[tuple[str, str, Callable[[Any], str]]] = [
+        ("CPU s/GB", "cpu_s_per_gb", partial(format_spread, digits=2)),
+        ("On the event loop, %", "loop_cpu_percent", partial(format_spread, digits=1)),
+        ("GIL s/GB", "gil_s_per_gb", partial(format_spread, digits=3)),
+        ("GIL acquisitions per GB", "gil_acquisitions_per_gb", format_spread),
+        ("Peak memory, MiB", "peak_memory_mib", str),
+        ("Growth in the warm-up, MiB", "warm_up_memory_growth_mib", str),
+        ("Growth in a round, MiB", "memory_growth_mib", str),
+    ]
+    columns = [(title, figure, show) for title, figure, show in columns if figure in results["peer_restore"]]
+    costs = []
+    for row, roles in NETWORK_ROWS.items():
+        speed = format_spread(results[row]["gb_per_s"], digits=2)
+        for role in roles:
+            cells = [show(results[row][figure][role]) for _, figure, show in columns]
+            costs.append([f"`{row}`", role, speed, *cells])
+    print_table(["Transfer", "Process", "GB/s", *(title for title, _, _ in columns)], costs)
+
+    gaps = [
+        [f"`{row}`", role, *(str(summary[part]) for part in ("median", "p99", "max", "count"))]
+        for row, by_role in results["token_gaps_ms"].items()
+        for role, summary in by_role.items()
+    ]
+    print_table(["Transfer", "Process", "Median gap between tokens, ms", "p99, ms", "Longest, ms", "Gaps"], gaps)
 
 
 def tls_settings(pki: Pki, role: Role) -> dict[str, str]:
@@ -518,38 +624,64 @@ async def measure(args: argparse.Namespace, scratch: Path) -> dict[str, dict[str
     catalog_settings = {"etcd_endpoint": etcd.endpoint}
     worker_settings = {"catalog": catalog.target}
     transport = Transport()
+    router_tls_folder = None
     if args.tls:
         pki = Pki(scratch / "tls")
         minio_spec, s3_settings = with_https(minio, pki)
         catalog_settings |= tls_settings(pki, Role.CATALOG)
         worker_settings |= tls_settings(pki, Role.WORKER)
         transport = pki(Role.WORKER)
+        router_tls_folder = pki.folder / Role.ROUTER
     async with Supervisor() as supervisor:
         _, minio_process = await asyncio.gather(supervisor.start(etcd.spec()), supervisor.start(minio_spec))
         await supervisor.start(service_spec("catalog", catalog, catalog_settings | s3_settings))
         assert minio_process.pid is not None
-        services = Services(supervisor, minio, minio_process.pid, worker_settings | s3_settings, transport)
+        services = Services(
+            supervisor, minio, minio_process.pid, worker_settings | s3_settings, transport, router_tls_folder
+        )
         for name in args.engines:
             with tempfile.TemporaryDirectory(dir=scratch) as folder:
                 results[name] = await measure_engine(name, args, Path(folder), services)
     return results
 
 
-def main() -> None:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--engines", nargs="+", choices=ENGINES, default=list(ENGINES))
+    parser.add_argument("--engines", nargs="+", choices=ENGINES, help="default: all, or native with --network-only")
     parser.add_argument("--chunks", type=int, default=16, help="chunks per transfer")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--lmcache", action=argparse.BooleanOptionalAction, default=True, help="also run LMCache")
     parser.add_argument("--tls", action="store_true", help="encrypt the connections to the peer and to MinIO")
+    parser.add_argument("--network-only", action="store_true", help="skip the local rows, the baselines and LMCache")
+    parser.add_argument("--layers", type=int, default=LAYERS, help="a chunk has 128 KiB per layer and KV head")
+    parser.add_argument("--kv-heads", type=int, default=KV_HEADS)
     args = parser.parse_args()
+    if args.engines is None:
+        args.engines = ["native"] if args.network_only else list(ENGINES)
+    if args.network_only:
+        args.lmcache = False
+    if "vllm" in args.engines and (args.layers, args.kv_heads) != (LAYERS, KV_HEADS):
+        parser.error("--layers and --kv-heads need --engines native")
     if args.lmcache and not LMCACHE.exists():
         parser.error(f"{LMCACHE} is missing: run make bench NAME=kv_data_path, or pass --no-lmcache")
-    keep_freed_memory(TRANSFER_BUFFER_BYTES)  # As a worker does.
+    return args
+
+
+def main() -> None:
+    args = parse_arguments()
+    try:
+        gil_meter.preload()
+    except gil_meter.GilMeterError as error:
+        progress(f"the results leave out the GIL: {error}")
+    # A worker makes both of these calls at startup.
+    keep_freed_memory(TRANSFER_BUFFER_BYTES)
+    gc.freeze()
     with tempfile.TemporaryDirectory(prefix="segue-kv-") as scratch, asyncio.Runner(loop_factory=EventLoop) as runner:
         results = runner.run(measure(args, Path(scratch)))
     save_report("kv_data_path", {"settings": vars(args), **results})
-    print("\n".join(table(results)))
+    if not args.network_only:
+        print("\n".join(table(results)))
+    print_network_tables(results[args.engines[0]])
 
 
 if __name__ == "__main__":
