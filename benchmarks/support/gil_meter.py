@@ -18,6 +18,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from segue.portability import shared_memory_file
+
 _SOURCE = Path(__file__).with_suffix(".c")
 _LIBRARY_VARIABLE = "GIL_METER_LIBRARY"  # Set once the program has restarted.
 
@@ -81,7 +83,9 @@ def preload() -> None:
         GilMeterError: If the library cannot be compiled or loaded.
     """
     if _LIBRARY_VARIABLE not in os.environ:
-        library = os.memfd_create("gil_meter", flags=0)  # It survives the restart, and needs no cleanup.
+        file = shared_memory_file("gil_meter")
+        library = file.fileno()
+        os.set_inheritable(library, True)  # It survives the restart, and needs no cleanup.
         os.write(library, _compile())
         os.environ[_LIBRARY_VARIABLE] = f"/proc/{os.getpid()}/fd/{library}"
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | preload_environment())

@@ -17,7 +17,10 @@ def try_each_address(target: str, use: Callable[[socket.AddressFamily, Any], T])
         OSError: If the host cannot be resolved, or the call for its last address fails too.
     """
     host, _, port = target.rpartition(":")
-    *earlier, last = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
+    try:
+        *earlier, last = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
+    except UnicodeError:
+        raise socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name") from None
     for family, *_, address in earlier:
         with suppress(OSError):
             return use(family, address)

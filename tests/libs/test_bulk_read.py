@@ -135,7 +135,7 @@ def test_a_stalled_body_times_out(link):
 @only_tls
 @pytest.mark.usefixtures("needs_openssl")
 def test_a_forged_record_is_an_error(link):
-    answer = link.respond(BODY[:40_000], f"Content-Length: {len(BODY)}")
+    answer = link.respond(BODY[:20_000], f"Content-Length: {len(BODY)}")
     link.thread.submit(os.write, link.server.fileno(), b"\x17\x03\x03\x00\x40" + bytes(64)).result()
     with pytest.raises(ConnectionError, match="OpenSSL error"):
         read_blocks(answer)

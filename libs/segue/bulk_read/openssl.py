@@ -18,7 +18,10 @@ import ssl
 import weakref
 from ctypes import c_int, c_long, c_ulong, c_void_p
 from functools import cache
+from queue import SimpleQueue
 from typing import Any
+
+from segue.service.machine import usable_cores
 
 _LOG = logging.getLogger(__name__)
 
@@ -42,6 +45,12 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "OpenSSL_version_num": (c_ulong,),
     "SSL_set_quiet_shutdown": (None, c_void_p, c_int),
 }
+
+# More decrypting threads than cores would gain nothing, and would keep the event loop waiting for a core. This queue
+# serves as a semaphore, because `threading.Semaphore` is written in Python and holds the GIL for longer.
+_free_cores: SimpleQueue[None] = SimpleQueue()
+for _ in range(usable_cores()):
+    _free_cores.put(None)
 
 
 class _SocketFields(ctypes.Structure):
@@ -77,7 +86,11 @@ class RecordReader:
         library = self._library
         first_byte = ctypes.c_char.from_buffer(buffer)  # This refuses a buffer that is read-only or not contiguous.
         library.ERR_clear_error()
-        count: int = library.BIO_read(self._filters, ctypes.byref(first_byte), min(buffer.nbytes, _MAX_READ_BYTES))
+        _free_cores.get()  # Its holders never wait for the network.
+        try:
+            count: int = library.BIO_read(self._filters, ctypes.byref(first_byte), min(buffer.nbytes, _MAX_READ_BYTES))
+        finally:
+            _free_cores.put(None)
         error_code = library.ERR_peek_error()
         if error_code:
             library.ERR_clear_error()  # The thread's next call into `ssl` would report it as its own.

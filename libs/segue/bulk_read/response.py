@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import http.client
-import os
 import select
 import socket
 import ssl
-from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from segue.bulk_read.openssl import MIN_READ_BYTES, record_reader
@@ -15,7 +14,7 @@ from segue.bulk_read.openssl import MIN_READ_BYTES, record_reader
 _MAX_WAIT_MS = 20
 """How long a read waits to fill its buffer. Callers notice a cancellation and report progress only between reads."""
 _RECORD_BYTES = 16 << 10  # RFC 8446, section 5.1.
-_MAX_AWAITED_BYTES = 1 << 20  # Linux enlarges the socket's receive buffer to fit them.
+_MAX_AWAITED_BYTES = 2 << 20  # Linux enlarges the socket's receive buffer to fit them.
 
 
 class BulkResponse(http.client.HTTPResponse):
@@ -38,35 +37,37 @@ class BulkResponse(http.client.HTTPResponse):
             return super().readinto(buffer)
         block = memoryview(buffer).cast("B")[: self.length]
 
-        # The first bytes take the standard path, which waits for them and reports errors. That also empties its buffer.
+        # The base class waits for the first bytes and reports errors. Once all that it has buffered is taken, the rest
+        # can come straight from the socket.
         count = super().readinto(block[: len(self.peek())])
         rest = block[count:]
         if not count or len(rest) < MIN_READ_BYTES:
             return count
 
-        read_arrived = self._direct_reader()
-        if read_arrived is None:
-            return count + super().readinto(rest)
-        # OpenSSL may have taken one of these records from the kernel already.
+        # OpenSSL may already hold the first record of the rest, which the kernel then no longer counts.
         self._wait_for(min(len(rest) - _RECORD_BYTES, _MAX_AWAITED_BYTES))
-        arrived = read_arrived(rest)
+        reader = record_reader(self._sock) if isinstance(self._sock, ssl.SSLSocket) else None
+        arrived = self._receive_arrived(rest) if reader is None else reader.read_into(rest)
         self.length -= arrived
         if not self.length:
             self.close()  # This frees the connection for its next request.
         return count + arrived
 
-    def _direct_reader(self) -> Callable[[memoryview], int] | None:
-        """Return a function that reads the bytes that have arrived in one native call, or None if there is none."""
-        if not isinstance(self._sock, ssl.SSLSocket):
-            return self._read_plaintext
-        reader = record_reader(self._sock)
-        return None if reader is None else reader.read_into
-
-    def _read_plaintext(self, buffer: memoryview) -> int:
+    def _receive_arrived(self, buffer: memoryview) -> int:
+        """Read the bytes that have arrived with the socket's own method, and return their number, which may be 0."""
+        timeout_s = self._sock.gettimeout()
+        self._sock.setblocking(False)
+        offset = 0
         try:
-            return os.readv(self._sock.fileno(), [buffer])
-        except BlockingIOError:
-            return 0
+            with suppress(BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+                while offset < len(buffer):
+                    count = self._sock.recv_into(buffer[offset:])
+                    if not count:
+                        break
+                    offset += count
+        finally:
+            self._sock.settimeout(timeout_s)
+        return offset
 
     def _wait_for(self, size: int) -> None:
         """Sleep until the kernel has `size` bytes, the connection has ended, or `_MAX_WAIT_MS` have passed.

@@ -188,6 +188,14 @@ class TlsFiles:
                 f"{self._cert_file} and its CA are valid only from {start} to {min(end, ca_end)}",
                 remedy="renew them, or correct the clock",
             )
+        if self._role is Role.WORKER:  # Its peer port uses OpenSSL, which refuses some weak keys that gRPC accepts.
+            try:
+                _ = pems.server_context
+            except ssl.SSLError as error:
+                raise TlsFileError(
+                    f"OpenSSL refuses {self._cert_file} ({error.reason})",
+                    remedy="use SHA-256 or better, with an ECDSA key or an RSA key of at least 2,048 bits",
+                ) from None
         self._pems = pems
         self._counters.expiry_timestamp_seconds = {"own": int(end.timestamp()), "ca": int(ca_end.timestamp())}
 

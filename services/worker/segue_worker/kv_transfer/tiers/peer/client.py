@@ -37,7 +37,6 @@ from segue_worker.read_cost import CostMeter, ReadCost
 _INITIAL_COST = ReadCost(latency_ms=2.0, bytes_per_ms=3_000_000)  # A link of 25 Gbit/s.
 _BACKGROUND_THREADS = 2
 _MAX_PENDING_VERIFICATIONS = 1_024
-_VERIFY_TIMEOUT_S = 30.0
 _PROBE_KEY = ObjectKey(fingerprint="00" * 32, owner="00" * 16, hash="00" * 32, group="none", content_id="00" * 32)
 """An object that no worker has."""
 _COUNTED_ERRORS: dict[type[TierError], str] = {
@@ -97,7 +96,7 @@ class PeerClient:
         """
         if self._verification_slots.acquire(blocking=False):
             request = Request("POST", peer.address, peer.epoch, key)
-            asking = self._background.submit(self._exchange, request, _VERIFY_TIMEOUT_S)
+            asking = self._background.submit(self._exchange, request, SILENCE_S)
             asking.add_done_callback(lambda _: self._verification_slots.release())
 
     def close(self) -> None:

@@ -171,7 +171,8 @@ class PeerConnections:
                     raise _ERROR_TYPES.get(response.status, ServerFailedError)(f"{request}: {reason}")
                 yield Body(connection, response)
         except (OSError, http.client.HTTPException) as error:
-            if response is None:  # If the network has silently lost this connection, it has probably lost the others.
+            if response is None and isinstance(error, TimeoutError):
+                # If the network has silently lost this connection, it has probably lost the others too.
                 self._close_idle(request.address)
             raise self._translate(error, request, transfer) from error
         finally:

@@ -46,7 +46,7 @@ class PeerListener:
 
     Args:
         listen: HOST:PORT. Port 0 picks a free port.
-        chunks: Has the objects.
+        chunks: Finds the requested objects, and limits how many are sent at once.
         tls: This worker's certificate and the cluster's CA, or None for plaintext.
         access: Checks the role in a client's certificate.
         silence_s: How long a client may take for its handshake, and for receiving each block.

@@ -35,7 +35,7 @@ BLOCK_BYTES = 1 << 20
 """Both ends move an object in blocks of up to this size."""
 
 SILENCE_S = 5.0
-"""Either end gives a transfer up if it stalls for this long."""
+"""A reader gives a transfer up if no byte arrives for this long, and a sender if one block takes this long."""
 
 IDLE_S = 60.0
 """Either end gives a connection up if it has had no request for this long."""

@@ -1,7 +1,7 @@
 """Lends KV cache objects from this worker's RAM and SSD to the `listener`'s threads, which send them to other workers.
 
-An object is protected from eviction for its whole stream. One in RAM is sent from where it lies. Files are read on
-other threads, which a stream can leave behind, so that a hung disk does not use up the streams.
+An object is protected from eviction for its whole stream. An object in RAM is sent without a copy. Files are read on
+separate threads, so that a stream can time out and free its slot even if the disk hangs.
 
 This side does not verify what it sends. A receiver that gets corrupt bytes reports that, and `verify` then checks the
 file.
@@ -77,12 +77,12 @@ class PeerServer:
         self._wait_s = wait_s
         self._disk_timeout_s = disk_timeout_s
         self._last_stream_ended_at = -math.inf
-        self._stream_ended = threading.Condition()  # Its lock also guards the counts.
+        self._lock = threading.Condition()  # Guards the counts, and is notified when a stream ends.
         self._disk = DaemonExecutor(_DISK_THREADS, "peer-disk")
 
     @property
     def idle_since(self) -> float:
-        with self._stream_ended:
+        with self._lock:
             return math.inf if self.counts.streams or self.waiting else self._last_stream_ended_at
 
     def stream(self, wanted: ObjectKey, epoch: int) -> Generator[Block, None, None]:
@@ -99,7 +99,7 @@ class PeerServer:
             blocks = _from_ram(tier, key) if isinstance(tier, RamTier) else self._from_ssd(tier, key)
             with closing(blocks):
                 for block in blocks:
-                    with self._stream_ended:
+                    with self._lock:
                         self.counts.served_bytes += block.data.nbytes
                     yield block
 
@@ -135,10 +135,10 @@ class PeerServer:
     @contextmanager
     def _slot(self) -> Iterator[None]:
         """Hold one of the `max_streams` slots. Raise `BusyPeerError` if none becomes free in time."""
-        with self._stream_ended:
+        with self._lock:
             self.waiting += 1
             may_wait = self.waiting <= _MAX_WAITING_PER_STREAM * self._max_streams
-            has_slot = self._stream_ended.wait_for(
+            has_slot = self._lock.wait_for(
                 lambda: self.counts.streams < self._max_streams, self._wait_s if may_wait else 0
             )
             self.waiting -= 1
@@ -150,10 +150,10 @@ class PeerServer:
         try:
             yield
         finally:
-            with self._stream_ended:
+            with self._lock:
                 self.counts.streams -= 1
                 self._last_stream_ended_at = time.monotonic()
-                self._stream_ended.notify()
+                self._lock.notify()
 
     def _from_ssd(self, ssd: SsdTier, key: ObjectKey) -> Generator[Block, None, None]:
         """Yield a file's blocks, reading one block ahead on another thread."""
@@ -172,6 +172,7 @@ class PeerServer:
         try:
             return work.result(self._disk_timeout_s)
         except (TierError, TimeoutError, CancelledError) as error:
+            work.cancel()
             raise MissingObjectError(f"{key.text} cannot be read ({error!r})", remedy="try another tier") from error
 
 

@@ -257,7 +257,11 @@ def test_a_silent_peer_times_out(served: ServedPeer, tls, large, silence_s: floa
         assert client.counts.errors["timeout"] == 1
 
 
-def test_a_trickle_does_not_extend_the_timeout(served: ServedPeer, large) -> None:
+@pytest.mark.parametrize("hides_openssl", [False, True])
+def test_a_trickle_does_not_extend_the_timeout(served: ServedPeer, large, monkeypatch, hides_openssl: bool) -> None:
+    if hides_openssl:
+        monkeypatch.setattr("segue.bulk_read.response.record_reader", lambda sock: None)
+
     def trickle(key, epoch):
         while True:
             yield Block(memoryview(b"x"), large.encoded.size, key.content_id)
@@ -312,9 +316,10 @@ def test_reset_in_the_middle_of_a_body(served: ServedPeer, link: FaultyLink, lar
     assert delivers(cut, *large)
 
 
-def test_connection_refused(served: ServedPeer, large) -> None:
+@pytest.mark.parametrize("address", ["127.0.0.1:9", "a..b:9"])
+def test_no_connection(served: ServedPeer, large, address: str) -> None:
     with pytest.raises(UnreachableError):
-        read(served.connect("127.0.0.1:9"), large.expected)
+        read(served.connect(address), large.expected)
     assert served.client.counts.errors["failed"] == 1
 
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from segue.secrets.certificates import Authority
 from segue.service.access import Role
@@ -16,7 +17,7 @@ from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S
 from tests.services.worker.kv_transfer.tiers.support.memory import commit, delivers, new_ram
 from tests.services.worker.kv_transfer.tiers.support.peers import EPOCH, ServedPeer
 from tests.services.worker.kv_transfer.tiers.support.samples import sample
-from tests.support.certificates import Pki
+from tests.support.certificates import Pki, transport_in
 
 OBJECT = sample(seed=0)
 OTHER_ROLES = sorted(set(Role) - {Role.WORKER})
@@ -100,3 +101,10 @@ def test_both_ends_follow_a_change_of_the_ca(pki, serve, monkeypatch):
         read_as(old, served)
     with pytest.raises(UnreachableError):  # The idle connection from before is not used either.
         delivers(not_renewed, *OBJECT)
+
+
+def test_a_key_that_openssl_refuses_fails_the_start(pki, tmp_path, monkeypatch):
+    monkeypatch.setattr(ec, "generate_private_key", lambda curve: rsa.generate_private_key(65_537, 1_024))
+    weak = pki.authority.issue_role(Role.WORKER)
+    with pytest.raises(tls_files.TlsFileError, match="KEY_TOO_SMALL"):
+        _ = transport_in(tmp_path / "weak", weak, Role.WORKER).tls
