@@ -736,6 +736,7 @@ class RouterMachine:
             self._send_offer(state, best)
         else:
             self._record_decision(state)
+            self._offer_windows.pause_slot(state.request_id)
             self._enqueue(state, WaitReason.OFFER_SLOT, process=best.candidate.process)
 
     def _send_offer(self, state: RequestState, best: RankedCandidate) -> None:

@@ -5,7 +5,12 @@ sides. Each worker therefore has a window of a few slots, and an unanswered offe
 further requests for that worker wait in the fair queue. When a slot opens, it is reserved for the next of them. That
 request is planned again, because another worker may have become the better choice in the meantime.
 
-Such a request waits in the queue under its worker's `Process`, the pair of worker id and epoch. Other requests wait
+If that other worker's window is full, the request queues there, and the slot is paused: it wakes no further request.
+The requests of a burst mostly prefer the same worker, so the whole queue would otherwise follow, at one plan each,
+whenever the best worker changes. Each answer from any worker resumes one paused slot. A burst of any size thus costs
+about three plans per request: one on arrival, one for its offer, and one in vain.
+
+A request waits for a slot under its worker's `Process`, the pair of worker id and epoch. Other requests wait
 under a `WaitReason`. `FairQueue.counts` has a key for each process or reason under which any request waits.
 """
 
@@ -26,13 +31,15 @@ class OfferWindows:
         self._unanswered: Counter[Process] = Counter()
         self._reserved_for: dict[str, Process] = {}  # By the id of a request that is being planned again.
         self._reserved_count: Counter[Process] = Counter()  # The number of entries in `_reserved_for`.
+        self._paused_count: Counter[Process] = Counter()  # In the order in which the processes resume a slot.
 
     def can_offer(self, request_id: str, process: Process) -> bool:
-        """Return whether a slot is reserved for the request, or is free with no other request waiting."""
+        """Return whether a slot is reserved for the request, or is free with no other request ahead of it."""
         if self._reserved_for.get(request_id) == process:
             return True
-        others_are_waiting = process in self._queue.counts
-        return not others_are_waiting and self._has_free_slot(process)
+        # A woken request has reached the head of a queue, so it may take another worker's paused slot.
+        others_are_ahead = process in self._queue.counts and request_id not in self._reserved_for
+        return not others_are_ahead and self._free_slots(process) > 0
 
     def sent(self, process: Process) -> None:
         """Occupy a slot for an offer that was just sent."""
@@ -43,11 +50,16 @@ class OfferWindows:
         self._unanswered[process] -= 1
         if self._unanswered[process] <= 0:
             del self._unanswered[process]
+        self._resume_slot()
 
     def wake_next(self) -> Waiter | None:
         """Dequeue a request whose worker has a free slot, and reserve that slot. Return None if there is none."""
+        if not self._unanswered and not self._reserved_for:  # No answer is due that would resume a slot.
+            self._paused_count.clear()
+
         for condition in self._queue.counts:
-            if isinstance(condition, tuple) and self._has_free_slot(condition):  # A tuple is a `Process`.
+            # A tuple is a `Process`.
+            if isinstance(condition, tuple) and self._free_slots(condition) > self._paused_count[condition]:
                 waiter = self._queue.checkout(condition)
                 assert waiter is not None
                 self._reserved_for[waiter.request_id] = condition
@@ -63,5 +75,21 @@ class OfferWindows:
             if not self._reserved_count[process]:
                 del self._reserved_count[process]
 
-    def _has_free_slot(self, process: Process) -> bool:
-        return self._unanswered[process] + self._reserved_count[process] < self._max_inflight
+    def pause_slot(self, request_id: str) -> None:
+        """Release the request's reserved slot, if any, without passing it on to the requests that wait for it."""
+        process = self._reserved_for.get(request_id)
+        if process is not None and process in self._queue.counts:
+            self._paused_count[process] += 1
+        self.release_slot(request_id)
+
+    def _resume_slot(self) -> None:
+        """Resume one paused slot, if there is any. The processes take turns."""
+        if self._paused_count:
+            process = next(iter(self._paused_count))
+            remaining = self._paused_count.pop(process) - 1
+            if remaining:
+                self._paused_count[process] = remaining
+
+    def _free_slots(self, process: Process) -> int:
+        """Return the number of slots that are neither occupied nor reserved, which includes the paused ones."""
+        return self._max_inflight - self._unanswered[process] - self._reserved_count[process]

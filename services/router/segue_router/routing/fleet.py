@@ -115,6 +115,7 @@ class WorkerView:
         engine_expired: Its engine has been silent for so long that its requests should not wait for a handover.
         assumed_loads: This router's recent assignments, in the order of their offers.
         assignments: All of this router's running assignments.
+        own_input_tokens: The sum of their input tokens.
         preempting_offers: By tenant tag, the last offer that asked the worker to preempt. It is removed when the worker
             accepts it, or at the first heartbeat after its backoff.
         other_assignments: The number of assignments from other routers.
@@ -139,6 +140,7 @@ class WorkerView:
     engine_expired: bool = False
     assumed_loads: dict[AssignmentId, AssumedLoad] = field(default_factory=dict)
     assignments: dict[AssignmentId, RunningAssignment] = field(default_factory=dict)
+    own_input_tokens: int = 0
     preempting_offers: dict[str, PreemptingOffer] = field(default_factory=dict)
     other_assignments: int = 0
     other_context_tokens: int = 0
@@ -168,7 +170,7 @@ class WorkerView:
         self.load = load
         self.load_received_ms = now_ms
         self.other_assignments = max(0, load.active - len(self.assignments))
-        self.other_context_tokens = max(0, load.context_tokens - self._own_input_tokens())
+        self.other_context_tokens = max(0, load.context_tokens - self.own_input_tokens)
         self.refresh()
 
     def refresh(self) -> None:
@@ -183,11 +185,8 @@ class WorkerView:
         ranks = self.heartbeat.ranks or 1
         self.rank_batch_size = self.batch_size / ranks
         # The output of an assignment that has just ended is in `other_context_tokens` until the next report.
-        context_tokens = self.other_context_tokens + self._own_input_tokens() if self.batch_size else 0
+        context_tokens = self.other_context_tokens + self.own_input_tokens if self.batch_size else 0
         self.rank_context_tokens = context_tokens / ranks
-
-    def _own_input_tokens(self) -> int:
-        return sum([assignment.input_tokens for assignment in self.assignments.values()])
 
 
 @dataclass(frozen=True, slots=True)
@@ -414,7 +413,7 @@ class Fleet:
                     self.overhead.learn(feedback.candidate, feedback.timings, predicted_step_ms)
             case LoadReleased():
                 del self._assigned[assignment]
-                del view.assignments[assignment]
+                view.own_input_tokens -= view.assignments.pop(assignment).input_tokens
                 self._network_restores.pop(assignment, None)
                 self._drop_assumed_load(view, assignment)
                 view.refresh()
@@ -455,6 +454,7 @@ class Fleet:
         view.assumed_loads[assignment] = AssumedLoad(work_ms, candidate.needed_pages, prefixes, now_ms)
         input_tokens = candidate.cached_tokens + candidate.compute_tokens
         view.assignments[assignment] = RunningAssignment(input_tokens, view.first_step_ms)
+        view.own_input_tokens += input_tokens
         self._assigned[assignment] = view
         view.refresh()
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import random
+from collections import deque
+
 import pytest
 
 from segue.protocol.messages import AssignmentId, DeclineReason, ErrorDelivery, OfferReply, RankedCandidate, StatusCode
@@ -136,3 +139,76 @@ def test_request_fails_when_too_many_wait_for_an_offer_slot() -> None:
     final = driver.terminal
     assert isinstance(final, ErrorDelivery)
     assert (final.request_id, final.code) == ("rejected", StatusCode.RESOURCE_EXHAUSTED)
+
+
+@pytest.mark.parametrize(("workers", "requests"), [(2, 200), (8, 200), (8, 1_000), (32, 1_000)])
+def test_plans_per_request_do_not_grow_with_a_burst(workers: int, requests: int) -> None:
+    driver = Driver()
+    rng = random.Random(0)
+    load = {f"w{number}": 0 for number in range(workers)}
+    unanswered: list[effects.SendOffer] = []
+    submit_all(driver, *(f"r{number}" for number in range(requests)))
+    pending = deque(driver.log)
+
+    plans = 0
+    while pending or unanswered:
+        if not pending:  # Plans are faster than answers.
+            sent = unanswered.pop(rng.randrange(len(unanswered)))
+            reply = OfferReply(sent.offer.assignment, epoch=1, accepted=True)
+            pending.extend(driver.feed(events.ReplyReceived(sent.worker, reply)))
+        effect = pending.popleft()
+        if not isinstance(effect, effects.PlanRequested):
+            continue
+
+        plans += 1
+        assert plans <= 3 * requests
+        by_load = sorted(load, key=load.__getitem__)
+        plan = Plan(tuple(RankedCandidate(candidate_on(worker)) for worker in by_load))
+        for result in driver.feed(events.Planned(effect.request_id, effect.plan_id, plan)):
+            pending.append(result)
+            if isinstance(result, effects.SendOffer):
+                assert result.worker == by_load[0]
+                load[result.worker] += 1
+                unanswered.append(result)
+                inflight = sum(sent.worker == result.worker for sent in unanswered)
+                assert inflight <= driver.machine.config.max_inflight_offers
+    assert sum(load.values()) == requests
+
+
+def pause_the_slot_of_a() -> Driver:
+    """Return a router in which "moved" has left the queue of worker "a" for that of "b", and "behind" has stayed."""
+    driver = Driver(RouterConfig(max_inflight_offers=1))
+    for name, worker in {"on-a": "a", "on-b": "b", "moved": "a", "behind": "a"}.items():
+        submit_all(driver, name)
+        deliver_plan(driver, name, worker)
+    answer_offer(driver, "on-a")
+    deliver_plan(driver, "moved", "b", "a")
+    assert driver.machine.wait_reason("moved") is driver.machine.wait_reason("behind") is WaitReason.OFFER_SLOT
+    return driver
+
+
+def test_an_answer_of_any_worker_resumes_a_paused_slot() -> None:
+    driver = pause_the_slot_of_a()
+    submit_all(driver, "on-c")
+    deliver_plan(driver, "on-c", "c")
+    answer_offer(driver, "on-c")
+    assert driver.machine.phase("behind") is Phase.PLANNING
+
+
+def test_a_new_request_does_not_overtake_the_queue_through_a_paused_slot() -> None:
+    driver = pause_the_slot_of_a()
+    submit_all(driver, "new")
+    deliver_plan(driver, "new", "a")
+    assert driver.machine.wait_reason("new") is WaitReason.OFFER_SLOT
+
+
+def test_a_paused_slot_resumes_if_no_answer_is_due() -> None:
+    driver = pause_the_slot_of_a()
+    submit_all(driver, "last")
+    deliver_plan(driver, "last", "a")
+    answer_offer(driver, "on-b")
+    deliver_plan(driver, "behind", "b")  # The slot of "b" is reserved for "moved".
+    driver.feed(events.RequestCancelled("behind"))
+    assert driver.machine.phase("last") is Phase.WAITING
+    driver.feed(events.RequestCancelled("moved"))
+    assert driver.machine.phase("last") is Phase.PLANNING
