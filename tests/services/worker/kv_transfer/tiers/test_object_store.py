@@ -142,11 +142,11 @@ def test_cancellation_stops_a_running_read(store: ObjectStoreTier, large) -> Non
     transfer = Transfer()
     read_into = Download.read_into
 
-    def cancel_after_first_block(download: Download, buffer: memoryview) -> int:
+    def cancel_halfway(download: Download, buffer: memoryview) -> int:
         transfer.set()
-        return read_into(download, buffer)
+        return read_into(download, buffer[: len(buffer) // 2])  # The whole object would fit in one block.
 
-    with patch.object(Download, "read_into", cancel_after_first_block), pytest.raises(AbortedError):
+    with patch.object(Download, "read_into", cancel_halfway), pytest.raises(AbortedError):
         read(store, large.expected, timeout_s=NEVER_S, transfer=transfer)
 
 
