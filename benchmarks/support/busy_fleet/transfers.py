@@ -84,7 +84,7 @@ def read_from_peer(
     def read_into(buffer: memoryview) -> int:
         data = next(unread).data
         wait(link.reserve_s(data.nbytes))
-        buffer[:] = data
+        buffer[: data.nbytes] = data
         return data.nbytes
 
     peer.connections.append(broken.set)

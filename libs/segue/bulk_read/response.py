@@ -11,8 +11,10 @@ from typing import Any
 
 from segue.bulk_read.openssl import MIN_READ_BYTES, record_reader
 
+# These limit one read, because callers notice a cancellation and report progress only between reads.
+_MAX_BLOCK_BYTES = 4 << 20
 _MAX_WAIT_MS = 20
-"""How long a read waits to fill its buffer. Callers notice a cancellation and report progress only between reads."""
+
 _RECORD_BYTES = 16 << 10  # RFC 8446, section 5.1.
 _MAX_AWAITED_BYTES = 2 << 20  # Linux enlarges the socket's receive buffer to fit them.
 
@@ -33,9 +35,10 @@ class BulkResponse(http.client.HTTPResponse):
         Raises:
             OSError: If the connection fails, or nothing arrives within the socket's timeout.
         """
+        block = memoryview(buffer).cast("B")[:_MAX_BLOCK_BYTES]
         if self.isclosed() or not self.length:  # A chunked body has no length.
-            return super().readinto(buffer)
-        block = memoryview(buffer).cast("B")[: self.length]
+            return super().readinto(block)
+        block = block[: self.length]
 
         # The base class waits for the first bytes and reports errors. Once all that it has buffered is taken, the rest
         # can come straight from the socket.

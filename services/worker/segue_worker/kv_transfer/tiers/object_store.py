@@ -69,7 +69,7 @@ MAX_PUT_BYTES = 128 << 20
 """Larger objects, such as recurrent states, are written as parallel parts. At 50 MB/s, this much takes 2.7 s."""
 
 _INITIAL_COST = ReadCost(latency_ms=10.0, bytes_per_ms=3_000_000)  # A link of 25 Gbit/s.
-_READ_BLOCK_BYTES = 4 << 20
+_READ_BLOCK_BYTES = 1 << 20
 _ABORT_UPLOAD_TIMEOUT_S = 2.0
 _MIN_STAT_TIMEOUT_S = 1.0
 _PROBE_KEY = "probe/1"
@@ -401,7 +401,7 @@ def _receive(download: Download, buffer: memoryview, operation: _Operation) -> N
     offset = 0
     while offset < len(buffer):
         operation.raise_if_ended()
-        count = download.read_into(buffer[offset : offset + _READ_BLOCK_BYTES])
+        count = download.read_into(buffer[offset:])
         if not count:
             raise UnreachableError(f"{operation.name} was cut off", remedy="retry")
         offset += count

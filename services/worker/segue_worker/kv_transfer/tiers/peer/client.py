@@ -31,7 +31,7 @@ from segue_worker.kv_transfer.tiers.errors import (
 )
 from segue_worker.kv_transfer.tiers.metrics import TierCounts
 from segue_worker.kv_transfer.tiers.peer.connections import Body, PeerConnections, Request
-from segue_worker.kv_transfer.tiers.peer.protocol import BLOCK_BYTES, SILENCE_S
+from segue_worker.kv_transfer.tiers.peer.protocol import SILENCE_S
 from segue_worker.read_cost import CostMeter, ReadCost
 
 _INITIAL_COST = ReadCost(latency_ms=2.0, bytes_per_ms=3_000_000)  # A link of 25 Gbit/s.
@@ -83,7 +83,7 @@ class PeerClient:
             key = _check_headers(body, request, buffer.nbytes)
             offset = 0
             while offset < buffer.nbytes:
-                count = body.read_into(buffer[offset : offset + BLOCK_BYTES])
+                count = body.read_into(buffer[offset:])
                 offset += count
                 transfer.advance(count)
         self.counts.record_read(offset)

@@ -32,7 +32,7 @@ ERROR_STATUSES: dict[type[TierError], HTTPStatus] = {
 }
 
 BLOCK_BYTES = 1 << 20
-"""Both ends move an object in blocks of up to this size."""
+"""A sender reads and writes an object in blocks of this size."""
 
 SILENCE_S = 5.0
 """A reader gives a transfer up if no byte arrives for this long, and a sender if one block takes this long."""

@@ -193,7 +193,8 @@ def test_a_peer_that_stays_busy_refuses(directory: SsdTier, large) -> None:
     assert served.client.counts.errors["busy"] == 1
 
 
-def test_cancelling_stops_the_writes_and_frees_the_server(served: ServedPeer, large) -> None:
+def test_cancelling_stops_the_writes_and_frees_the_server(served: ServedPeer, large, monkeypatch) -> None:
+    monkeypatch.setattr("segue.bulk_read.response._MAX_BLOCK_BYTES", large.encoded.size // 2)
     buffer = memoryview(bytearray(large.encoded.size))
     transfer = Transfer()
     received = []
