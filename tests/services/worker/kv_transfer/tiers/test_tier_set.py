@@ -14,7 +14,7 @@ from tests.support.polling import until
 
 async def test_sources_are_listed_by_their_penalized_cost(start_worker, catalog, model):
     worker = await start_worker()
-    endpoint = registration_pb2.Endpoint(worker="other", address="127.0.0.1:1", family="ipv4")
+    endpoint = registration_pb2.Endpoint(worker="other", address="127.0.0.1:1", family="ipv4", peer_port=1)
     await catalog.stub.Register(model.registration(endpoint), timeout=TIMEOUT_S)
     await until(lambda: worker.peers.find("other"))
     tiers = worker.storage.tiers
