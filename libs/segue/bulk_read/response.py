@@ -1,4 +1,4 @@
-"""An HTTP response that takes the GIL a few times for each block of its body, however slowly the block arrives."""
+"""An HTTP response that takes the GIL a few times for each large block of its body, and not for each TLS record."""
 
 from __future__ import annotations
 
