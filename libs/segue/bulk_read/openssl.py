@@ -28,7 +28,6 @@ _LOG = logging.getLogger(__name__)
 MIN_READ_BYTES = 8 << 10
 """For a read of up to 4 KiB, the buffering filter would read ahead and keep bytes from `ssl`."""
 
-_MAX_READ_BYTES = 1 << 30  # `BIO_read` takes a C int.
 _BIO_C_SET_SSL = 109
 _BIO_NOCLOSE = 0
 # The result type of each function, followed by the types of its arguments.
@@ -78,7 +77,7 @@ class RecordReader:
         """Decrypt the records that have arrived, and return the number of bytes, which may be 0.
 
         The socket must be open and have a timeout, which makes its descriptor non-blocking. The buffer must have at
-        least `MIN_READ_BYTES`.
+        least `MIN_READ_BYTES`, and its size must fit a C int.
 
         Raises:
             ConnectionError: If a record is damaged or cut off.
@@ -88,7 +87,7 @@ class RecordReader:
         library.ERR_clear_error()
         _free_cores.get()  # Its holders never wait for the network.
         try:
-            count: int = library.BIO_read(self._filters, ctypes.byref(first_byte), min(buffer.nbytes, _MAX_READ_BYTES))
+            count: int = library.BIO_read(self._filters, ctypes.byref(first_byte), buffer.nbytes)
         finally:
             _free_cores.put(None)
         error_code = library.ERR_peek_error()

@@ -78,7 +78,12 @@ class PeerClient:
         await asyncio.wrap_future(self._background.submit(measure))
 
     def read_into(self, request: Request, buffer: memoryview, timeout_s: float, transfer: Transfer) -> ObjectKey:
-        """Do the work of `Peer.read_into`."""
+        """Receive the requested object into a buffer of its size, and return the key of the copy that was sent.
+
+        Raises:
+            SizeMismatchError: If the peer's copy has another size.
+            TierError: If the request is refused, fails, times out or is cancelled through `transfer`.
+        """
         with self._counting_errors(), self._connections.send(request, timeout_s, transfer) as body:
             key = _check_headers(body, request, buffer.nbytes)
             offset = 0

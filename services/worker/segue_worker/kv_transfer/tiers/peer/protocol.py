@@ -31,9 +31,6 @@ ERROR_STATUSES: dict[type[TierError], HTTPStatus] = {
     BusyPeerError: HTTPStatus.SERVICE_UNAVAILABLE,
 }
 
-BLOCK_BYTES = 1 << 20
-"""A sender reads and writes an object in blocks of this size."""
-
 SILENCE_S = 5.0
 """A reader gives a transfer up if no byte arrives for this long, and a sender if one block takes this long."""
 

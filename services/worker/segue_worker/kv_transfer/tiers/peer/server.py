@@ -25,11 +25,14 @@ from segue_worker.kv_transfer.metrics import PeerServerCounts
 from segue_worker.kv_transfer.tiers.base import ANY_CONTENT
 from segue_worker.kv_transfer.tiers.errors import BusyPeerError, MissingObjectError, StaleEpochError, TierError
 from segue_worker.kv_transfer.tiers.local.ram import RamTier
-from segue_worker.kv_transfer.tiers.peer.protocol import BLOCK_BYTES, SILENCE_S
+from segue_worker.kv_transfer.tiers.peer.protocol import SILENCE_S
 from segue_worker.kv_transfer.tiers.ssd.direct_io import aligned_buffer
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
 
 T = TypeVar("T")
+
+BLOCK_BYTES = 1 << 20
+"""An object is read and sent in blocks of this size."""
 
 _MAX_STREAMS = 64
 """Lets four peers restore at the highest default `fetch_concurrency`."""
