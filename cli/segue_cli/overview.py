@@ -59,6 +59,8 @@ class Worker:
         queue_ms: The predicted wait before a new request's prefill starts.
         kv_used_tokens: KV cache that requests hold or have reserved.
         kv_cached_tokens: KV cache that is kept for reuse and can be evicted.
+        standby_eligible_tokens: The tokens of its running requests that are long enough for a standby copy.
+        standby_copied_tokens: The part of those tokens that has a copy.
     """
 
     name: str
@@ -71,6 +73,8 @@ class Worker:
     kv_used_tokens: int
     kv_cached_tokens: int
     kv_total_tokens: int
+    standby_eligible_tokens: int = 0
+    standby_copied_tokens: int = 0
 
 
 @dataclass(frozen=True)
@@ -264,6 +268,8 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
         kv_used_tokens=(pages.total - pages.free - pages.evictable) * heartbeat.page_tokens,
         kv_cached_tokens=pages.evictable * heartbeat.page_tokens,
         kv_total_tokens=pages.total * heartbeat.page_tokens,
+        standby_eligible_tokens=heartbeat.standby_eligible_tokens,
+        standby_copied_tokens=heartbeat.standby_copied_tokens,
     )
 
 

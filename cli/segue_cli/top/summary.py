@@ -49,11 +49,16 @@ def _fleet_rows(fleet: Fleet, router: str) -> list[tuple[str, Text]]:
     running = sum(worker.running for worker in workers)
     waiting = sum(worker.waiting for worker in workers)
     all_are_ready = ready > 0 and ready == len(workers)
-    return [
+    rows = [
         ("router", Text.assemble(f"{router} ", _state(fleet.readiness))),
         ("workers", Text(f"{ready} of {len(workers)} ready", "" if all_are_ready else "bold red")),
         ("queue", Text(f"{running} running, {waiting} waiting on workers, {fleet.queued} waiting in this router")),
     ]
+    eligible_tokens = sum(worker.standby_eligible_tokens for worker in workers)
+    if eligible_tokens:
+        share = sum(worker.standby_copied_tokens for worker in workers) / eligible_tokens
+        rows.append(("standby", Text(f"{share:.0%} of {eligible_tokens:,} eligible running tokens have a copy")))
+    return rows
 
 
 def _traffic_rows(traffic: Traffic) -> list[tuple[str, Text]]:

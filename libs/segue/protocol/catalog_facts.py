@@ -125,6 +125,7 @@ class Endpoint:
     non_preemptible_features: tuple[str, ...] = ()  # Sampling features that it resumes only approximately or slowly.
     max_context: int = 0  # In tokens. The catalog copies it from the registered models.
     peer_port: int = 0  # Where other workers read its KV cache. It is 0 if it stores none.
+    node: str = ""  # Identifies its machine.
 
 
 @dataclass(frozen=True, slots=True)

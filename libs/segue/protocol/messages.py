@@ -665,6 +665,8 @@ class Heartbeat:
         engine_silence_ms: How long the remote engine's server has failed to respond, or 0.
         ranks: The data-parallel ranks among which its sequences are divided, or 0 if it is not reported.
         min_stored_tokens: The worker stores no sequence that is shorter than this.
+        standby_eligible_tokens: The tokens of the running requests that are long enough for a standby copy.
+        standby_copied_tokens: The part of those tokens that has a copy.
     """
 
     worker: str
@@ -693,6 +695,8 @@ class Heartbeat:
     engine_silence_ms: int = 0
     ranks: int = 0
     min_stored_tokens: int = 0
+    standby_eligible_tokens: int = 0
+    standby_copied_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)

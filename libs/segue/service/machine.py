@@ -1,9 +1,10 @@
-"""The cores and the memory that this process may use, from its control groups (v1 or v2) and the machine."""
+"""The machine's identity, and the cores and memory that this process may use, from its control groups (v1 or v2)."""
 
 from __future__ import annotations
 
 import math
 import os
+import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +12,11 @@ from pathlib import Path
 from segue import portability
 
 _ROOT = Path("/")
+
+
+def node_id(root: Path = _ROOT) -> str:
+    """Return the kernel's boot id, which all containers of a machine share (random(4)), or else the host name."""
+    return "".join(_read(root / "proc/sys/kernel/random/boot_id")) or socket.gethostname()
 
 
 def physical_memory() -> int:

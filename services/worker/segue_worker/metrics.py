@@ -47,6 +47,7 @@ class WorkerCounts:
     engine_preemptions: int = counter("Requests that vLLM's own scheduler preempted; this should stay 0")
     spec_decode_num_draft_tokens: int = counter("Tokens that speculative decoding proposed")
     spec_decode_num_accepted_tokens: int = counter("Draft tokens that the model confirmed")
+    standby_tokens: dict[str, int] = gauge_by("state", (), "Tokens of running requests that may have a standby copy")
     tunnels: int = gauge("Open tunnels from routers")
     registered: int = gauge("1 while the worker holds an unexpired catalog lease")
 
@@ -83,6 +84,7 @@ def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
     load = worker.observer.load()
     stats = worker.engine.stats()
     phases = worker.machine.request_phases()
+    standby = worker.storage.standby.running_tokens()
     return WorkerCounts(
         num_requests_running=phases.count(Phase.PREFILLING) + phases.count(Phase.DECODING),
         num_requests_waiting=load.waiting,
@@ -95,6 +97,7 @@ def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
         engine_preemptions=stats.preemptions,
         spec_decode_num_draft_tokens=stats.draft_tokens - warmup.draft_tokens,
         spec_decode_num_accepted_tokens=stats.accepted_tokens - warmup.accepted_tokens,
+        standby_tokens={"copied": standby.copied, "uncopied": standby.eligible - standby.copied},
         tunnels=worker.attach.registry.snapshot().tunnels,
         registered=int(worker.registration.registered),
     )

@@ -191,6 +191,12 @@ class WorkerSettings(ServiceSettings):
         "half of what the loaded engine leaves of the container's memory limit, "
         "or without a limit 1/16 of the machine's memory",
     )
+    standby_min_tokens: Annotated[int, LOCAL_TIERS] = Field(
+        0,
+        ge=0,
+        description="A conversation of this many tokens also gets a copy in another worker's RAM tier, which shortens "
+        "the stall after a crash. This worker then lends up to half of its own RAM tier; 0: no copies",
+    )
     chunk_dir: Annotated[Path | None, LOCAL_TIERS] = Field(
         None, description="Folder of the SSD tier; unset: no SSD tier"
     )
@@ -372,6 +378,14 @@ class WorkerSettings(ServiceSettings):
     def _check_remote(self) -> Self:
         if (self.engine == "remote") != bool(self.engine_url):
             raise ValueError("engine=remote and engine_url need each other; set both or neither")
+        return self
+
+    @model_validator(mode="after")
+    def _check_standby(self) -> Self:
+        if self.standby_min_tokens and self.engine == "remote":
+            raise ValueError("standby_min_tokens needs stored KV cache, which engine=remote lacks; set it to 0")
+        if self.standby_min_tokens and self.ram_bytes == 0:
+            raise ValueError("standby_min_tokens needs a RAM tier, but ram_bytes is 0; change one of them")
         return self
 
     @model_validator(mode="after")

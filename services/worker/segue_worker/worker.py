@@ -99,7 +99,7 @@ class Worker:
         # Only the default timeout adapts to slow steps. A timeout that the operator has set is exact.
         self.watchdog = EngineWatchdog(engine, timeout_s, allow_slow_steps=settings.engine_timeout_s is None)
         self.interpreter = Interpreter(
-            self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, self.watchdog
+            self.machine, engine, self.restores, storage.checkpointer, storage.standby, self.heartbeats, self.watchdog
         )
 
         self.drainer = Drainer(

@@ -86,3 +86,13 @@ def test_a_preempted_request_that_resumes_has_the_outcome_of_its_last_plan() -> 
 def test_an_idle_cluster_has_no_statistics() -> None:
     lines = screen(Overview("r:1", Fleet(readiness="no-map", queued=0, workers=[]), traffic=summarize_traffic([])))
     assert lines[-1] == "requests none ended in the last hour"
+
+
+def test_the_share_with_standby_copies_is_that_of_all_workers_tokens() -> None:
+    heartbeats = [
+        {"standby_eligible_tokens": 3_000, "standby_copied_tokens": 3_000},
+        {"standby_eligible_tokens": 1_000},
+    ]
+    workers = [summarize_worker(router_pb2.WorkerStatus(heartbeat=each), set(), {}) for each in heartbeats]
+    lines = screen(Overview("r:1", Fleet(readiness="ready", queued=0, workers=workers), traffic_error=NO_CATALOG))
+    assert "standby 75% of 4,000 eligible running tokens have a copy" in lines

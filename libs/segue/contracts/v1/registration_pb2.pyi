@@ -45,7 +45,7 @@ class Model(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[LayerGroup, _Mapping]]] = ..., chunk_tokens: _Optional[int] = ..., weights_hash: _Optional[str] = ..., variant: _Optional[str] = ..., max_context: _Optional[int] = ..., vocab_size: _Optional[int] = ...) -> None: ...
 
 class Endpoint(_message.Message):
-    __slots__ = ("worker", "epoch", "address", "zone", "family", "models", "capacity_pages", "volume_id", "bundle", "tokenizer", "names", "aliases", "non_preemptible_features", "max_context", "peer_port")
+    __slots__ = ("worker", "epoch", "address", "zone", "family", "models", "capacity_pages", "volume_id", "bundle", "tokenizer", "names", "aliases", "non_preemptible_features", "max_context", "peer_port", "node")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +61,7 @@ class Endpoint(_message.Message):
     NON_PREEMPTIBLE_FEATURES_FIELD_NUMBER: _ClassVar[int]
     MAX_CONTEXT_FIELD_NUMBER: _ClassVar[int]
     PEER_PORT_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
     worker: str
     epoch: int
     address: str
@@ -76,7 +77,8 @@ class Endpoint(_message.Message):
     non_preemptible_features: _containers.RepeatedScalarFieldContainer[str]
     max_context: int
     peer_port: int
-    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., family: _Optional[str] = ..., models: _Optional[_Iterable[str]] = ..., capacity_pages: _Optional[int] = ..., volume_id: _Optional[str] = ..., bundle: _Optional[str] = ..., tokenizer: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., aliases: _Optional[_Iterable[str]] = ..., non_preemptible_features: _Optional[_Iterable[str]] = ..., max_context: _Optional[int] = ..., peer_port: _Optional[int] = ...) -> None: ...
+    node: str
+    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., family: _Optional[str] = ..., models: _Optional[_Iterable[str]] = ..., capacity_pages: _Optional[int] = ..., volume_id: _Optional[str] = ..., bundle: _Optional[str] = ..., tokenizer: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., aliases: _Optional[_Iterable[str]] = ..., non_preemptible_features: _Optional[_Iterable[str]] = ..., max_context: _Optional[int] = ..., peer_port: _Optional[int] = ..., node: _Optional[str] = ...) -> None: ...
 
 class RegisterRequest(_message.Message):
     __slots__ = ("endpoint", "models", "names", "epoch")

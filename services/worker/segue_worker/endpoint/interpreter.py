@@ -109,7 +109,7 @@ from segue_worker.engines.base import (
     Reservation,
     TokensGenerated,
 )
-from segue_worker.kv_transfer.base import Checkpointer
+from segue_worker.kv_transfer.base import Checkpointer, Standby
 from segue_worker.kv_transfer.restore.manager import RestoreManager
 
 log = get_logger(__name__)
@@ -140,6 +140,7 @@ class Interpreter:
         engine: Owns the KV cache and runs the model. It calls an assignment that was submitted to it a job.
         restores: Loads stored KV cache into reserved pages, and reports the outcome as an event.
         checkpointer: Stores the chunks that the engine has computed.
+        standby: Has long conversations copied to other workers.
         heartbeats: Tells routers about the load and the cached prefixes.
         watchdog: Detects a hung engine and stalled streams.
 
@@ -155,6 +156,7 @@ class Interpreter:
         engine: Engine,
         restores: RestoreManager,
         checkpointer: Checkpointer,
+        standby: Standby,
         heartbeats: HeartbeatSender,
         watchdog: EngineWatchdog,
     ) -> None:
@@ -165,6 +167,7 @@ class Interpreter:
         self._engine = engine
         self._restores = restores
         self._checkpointer = checkpointer
+        self._standby = standby
         self._heartbeats = heartbeats
         self._watchdog = watchdog
         watchdog.on_stall = self._fail_stalled
@@ -297,6 +300,7 @@ class Interpreter:
     def drain(self) -> None:
         """Stop accepting new work, and tell routers to hand the streams over to other workers."""
         self._batcher.disable()  # A router may switch a stream at any moment, and would discard its held tokens.
+        self._standby.begin_drain()
         self._inbox.feed(DrainRequested())
         self._heartbeats.send_now()
 
@@ -334,6 +338,7 @@ class Interpreter:
         """Translate an engine's event about one job into the machine's event. `PrefillProgress` has none."""
         assignment = event.assignment
         if isinstance(event, TokensGenerated):
+            self._standby.note_tokens(assignment, event.tokens)
             # The hot path. Tokens that need no decision bypass the inbox.
             run = self.machine.try_count_tokens(assignment, event.tokens, event.logprobs)
             if run:
@@ -407,6 +412,7 @@ class Interpreter:
         request = offer.request
         if request.choice_index == 0 or request.resumed or request.interrupted:
             self._checkpointer.note_prompt(offer.fingerprint, request, reservation.chunk_hashes)
+        self._standby.note_admitted(assignment, request, reservation.chunk_hashes)
         return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
 
     def _grow(self, assignment: AssignmentId, output_tokens: int) -> None:
@@ -458,6 +464,7 @@ class Interpreter:
         self._step_pages = None
         for token_range in self._engine.release(assignment):
             self._checkpointer.enqueue(token_range)
+        self._standby.note_released(assignment)
 
         self._heartbeats.announce_capacity(admitted.tunnel_id)  # This only schedules early heartbeats.
         if assignment in self._cancelled_prefetches:

@@ -22,6 +22,7 @@ from segue.models.bundle import Bundle
 from segue.protocol.catalog_facts import Endpoint
 from segue.protocol.messages import Gone, Heartbeat, Load, Tier
 from segue.protocol.wire.convert import to_proto
+from segue.service.machine import node_id
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.engines.base import Engine, EngineStats
 from segue_worker.kv_transfer.base import JournalCursor, KVStorage
@@ -66,6 +67,7 @@ class Observer:
         self.address = ""
         self.info = engine.describe()
         self._zone = zone
+        self._node = node_id()
         self._bundle = bundle
         self._machine = machine
         self._engine = engine
@@ -84,6 +86,7 @@ class Observer:
             capacity_pages=self._engine.stats().largest_group.total,
             volume_id=self._storage.volume_id,
             peer_port=self._storage.peer_port,
+            node=self._node,
             bundle=self._bundle.digest if self._bundle else "",
             tokenizer=self._machine.tokenizer,
             aliases=self._bundle.aliases if self._bundle else (),
@@ -126,6 +129,7 @@ class Observer:
             gone += [Gone(digest, Tier.INFLIGHT) for digest in sorted(cursor.inflight_hashes - inflight_hashes)]
 
         stats = self._engine.stats()
+        standby_tokens = self._storage.standby.running_tokens()
         heartbeat = Heartbeat(
             worker=self.worker_id,
             epoch=self._machine.epoch,
@@ -153,6 +157,8 @@ class Observer:
             engine_silence_ms=stats.silence_ms,
             ranks=self.info.ranks,
             min_stored_tokens=self._storage.checkpointer.min_stored_tokens,
+            standby_eligible_tokens=standby_tokens.eligible,
+            standby_copied_tokens=standby_tokens.copied,
         )
         return heartbeat, ResidencyCursor(device.version, tiers.cursor, inflight_hashes)
 

@@ -7,6 +7,8 @@ loop and must not block it.
     restorer             `restore.manager`        An admitted request has a stored prefix.
     checkpointer         `endpoint.interpreter`   A request is admitted, or the engine completes a chunk.
                          `endpoint.drain`         The worker is about to leave.
+    standby              `endpoint.interpreter`   A request is admitted, gets tokens or ends, or a drain begins.
+                         `endpoint.observer`      A heartbeat is due.
     peer_server          `worker`                 The catalog has given the worker its epoch.
                          `endpoint.drain`         The worker is about to leave.
     journal              `endpoint.observer`      A heartbeat is due. It also reads the disk usage and the costs.
@@ -21,7 +23,7 @@ import asyncio
 import enum
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from segue.protocol.messages import AssignmentId, GenerationRequest, HeldObjects, Tier, TierCost
 from segue_worker.engines.base import CheckpointRange, ChunkLoad
@@ -200,6 +202,43 @@ class Checkpointer(Protocol):
         ...
 
 
+# --- Standby copies ---
+
+CleanupVersion = Callable[[str], str | None]
+"""Returns the version of the catalog's cleanup rules that is applied to an owner's data, or None during its purge."""
+
+
+class StandbyTokens(NamedTuple):
+    """The tokens of the running requests that are long enough for a standby copy, and the part that has one."""
+
+    eligible: int = 0
+    copied: int = 0
+
+
+class Standby(Protocol):
+    """Has other workers keep copies of this worker's long conversations, and keeps copies of theirs."""
+
+    def note_admitted(self, assignment: AssignmentId, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
+        """Follow a request that has got its pages. `chunk_hashes` are those of the full chunks of its input."""
+        ...
+
+    def note_tokens(self, assignment: AssignmentId, tokens: Sequence[int]) -> None:
+        """Add a request's next output tokens."""
+        ...
+
+    def note_released(self, assignment: AssignmentId) -> None:
+        """End a request. Its copy is kept for a while, for the conversation's next turn."""
+        ...
+
+    def running_tokens(self) -> StandbyTokens:
+        """Return how much of the running requests has a copy."""
+        ...
+
+    def begin_drain(self) -> None:
+        """Start no further copies, and have those of other workers moved elsewhere."""
+        ...
+
+
 # --- The worker's own RAM and SSD tiers ---
 
 
@@ -279,6 +318,9 @@ class KVStorage(Protocol):
 
     @property
     def checkpointer(self) -> Checkpointer: ...
+
+    @property
+    def standby(self) -> Standby: ...
 
     @property
     def peer_server(self) -> ChunkServer: ...

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 
-from segue.protocol.messages import GenerationRequest, TierCost
+from segue.protocol.messages import AssignmentId, GenerationRequest, TierCost
 from segue_worker.engines.base import CheckpointRange, KVConnector
 from segue_worker.kv_transfer.base import (
     DiskUsage,
@@ -17,6 +17,7 @@ from segue_worker.kv_transfer.base import (
     RestoreEnd,
     RestoreOutcome,
     RestorePlan,
+    StandbyTokens,
 )
 
 
@@ -30,6 +31,7 @@ class NullStorage:
     def __init__(self, engine: KVConnector) -> None:
         self.restorer = _NullRestorer()
         self.checkpointer = _NullCheckpointer(engine)
+        self.standby = _NullStandby()
         self.peer_server = _NullChunkServer()
         self.journal: Journal = _NullJournal()
 
@@ -68,6 +70,23 @@ class _NullCheckpointer:
 
     async def drain(self, timeout_s: float) -> int:
         return 0
+
+
+class _NullStandby:
+    def note_admitted(self, assignment: AssignmentId, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
+        pass
+
+    def note_tokens(self, assignment: AssignmentId, tokens: Sequence[int]) -> None:
+        pass
+
+    def note_released(self, assignment: AssignmentId) -> None:
+        pass
+
+    def running_tokens(self) -> StandbyTokens:
+        return StandbyTokens()
+
+    def begin_drain(self) -> None:
+        pass
 
 
 class _NullChunkServer:

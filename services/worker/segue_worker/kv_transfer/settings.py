@@ -136,8 +136,11 @@ class StorageSettings:
         s3: The object store and bucket.
         ssd: The SSD tier, or None to run without one.
         worker_id: The worker's own id, so that it does not treat itself as a peer.
+        node: Identifies its machine.
+        zone: Its failure domain.
         peer_listen: The HOST:PORT on which it serves its peers.
         ram_bytes: Capacity of the RAM tier. With 0, restores and peers do not use it.
+        standby_min_tokens: The length from which a conversation gets a standby copy, or 0 for no copies.
         write_buffer_bytes: RAM in which captured objects can wait for the SSD and S3, however low `ram_bytes` is.
         catalog_timeout_s: Time limit for one catalog call.
         startup_wait_s: Time to wait for the bucket and for access to it.
@@ -146,8 +149,11 @@ class StorageSettings:
     s3: S3Config
     ssd: SsdSettings | None
     worker_id: str = ""
+    node: str = ""
+    zone: str = ""
     peer_listen: str = "127.0.0.1:0"
     ram_bytes: int = 0
+    standby_min_tokens: int = 0
     write_buffer_bytes: int = _MIN_BUFFER_BYTES
     catalog_timeout_s: float = 3.0
     startup_wait_s: float = 0.0
@@ -242,6 +248,9 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
         s3=to_s3_config(settings),
         ssd=ssd,
         worker_id=worker_id,
+        node=machine.node_id(),
+        zone=settings.zone,
+        standby_min_tokens=settings.standby_min_tokens,
         peer_listen=f"{settings.listen.rpartition(':')[0]}:{settings.peer_port}",
         startup_wait_s=settings.startup_wait_s,
         write_buffer_bytes=max(_MIN_BUFFER_BYTES, checkpoint.capture_threads * checkpoint_bytes + dense_bytes),

@@ -29,6 +29,8 @@ from segue_worker.kv_transfer.metrics import StorageCounts
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.restorer import ChunkRestorer
 from segue_worker.kv_transfer.settings import StorageSettings
+from segue_worker.kv_transfer.standby.copies import StandbyCopies
+from segue_worker.kv_transfer.standby.primary import Primary
 from segue_worker.kv_transfer.tiers.errors import TierError
 from segue_worker.kv_transfer.tiers.local.journal import TierJournal
 from segue_worker.kv_transfer.tiers.peer.listener import PeerListener
@@ -53,6 +55,8 @@ class Storage:
         usage: Tells the catalog which chunks prompts use, so that it keeps them.
         checkpointer: Saves computed chunks.
         restorer: Loads stored chunks into the engine.
+        standby: Asks other workers for standby copies.
+        standby_copies: Keeps the copies that other workers ask for.
         eraser: Deletes purged and expired chunks.
         peer_server: Sends cached objects to other workers.
     """
@@ -61,6 +65,7 @@ class Storage:
         self,
         settings: StorageSettings,
         engine: KVConnector,
+        fingerprint: str,
         layout: Layout,
         prefill: Callable[[], Sequence[PrefillCost]],
         tiers: TierSet,
@@ -87,8 +92,13 @@ class Storage:
             counts=counts.checkpoint,
         )
         self.restorer = ChunkRestorer(engine, layout, tiers, self._reads, self._costs, on_restored=self._on_restored)
+        self.standby_copies = StandbyCopies(settings, layout, fingerprint, tiers, self._reads, catalog)
+        self.standby = Primary(
+            settings, layout, fingerprint, tiers, self.standby_copies, lambda: self.checkpointer.min_stored_tokens
+        )
+        listener.on_copy_request = self.standby_copies.handle
         ssd_path = None if settings.ssd is None else settings.ssd.path
-        self.eraser = Eraser(tiers.local, ssd_path, self.checkpointer, self._reads)
+        self.eraser = Eraser(tiers.local, ssd_path, self.checkpointer, self._reads, self.standby)
         self.peer_server = listener.chunks
         self.peer_port = listener.port
         self._listener = listener
@@ -96,6 +106,8 @@ class Storage:
             spawn(tiers.peers.run(catalog), name="peer discovery"),
             spawn(tiers.measure_store(), name="object store probe"),
             spawn(self.usage.run(), name="usage reporter"),
+            spawn(self.standby.run(), name="standby requests"),
+            spawn(self.standby_copies.run(), name="standby copies"),
         ]
 
     def _on_restored(self, plan: RestorePlan, load: ChunkLoad) -> None:
@@ -197,4 +209,4 @@ async def open_storage(
     except StartError:
         await tiers.aclose()
         raise
-    return Storage(settings, engine, layout, prefill, tiers, listener, client, counts)
+    return Storage(settings, engine, fingerprint, layout, prefill, tiers, listener, client, counts)

@@ -15,6 +15,7 @@ from segue.protocol.wire.convert import to_proto
 from segue.service.errors import read_error
 from segue.service.logs import get_logger
 from segue.service.watch import watch_forever
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange
 from segue_worker.kv_transfer.retry import BACKOFF
 
@@ -81,6 +82,15 @@ class CatalogClient:
         # A chunk's record has one receipt for each of its objects in S3.
         entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
         return {entry.chunk.hash: frozenset(receipt.group for receipt in entry.chunk.receipts) for entry in entries}
+
+    async def content_ids(
+        self, fingerprint: str, owner: str, root: str, tokens: TokenIds
+    ) -> dict[tuple[str, str], str]:
+        """Return the content id of each object that S3 has of a sequence, by chunk hash and layer group."""
+        request = chunks_pb2.LookupRequest(fingerprint=fingerprint, owner=owner, after=root, tokens=tokens.tolist())
+        reply: chunks_pb2.LookupResponse = await self._call(self._stub.Lookup, request)
+        chunks = [entry.chunk for entry in reply.entries]
+        return {(chunk.hash, receipt.group): receipt.content_id for chunk in chunks for receipt in chunk.receipts}
 
     async def publish(self, fingerprint: str, chunks: Sequence[Chunk]) -> None:
         """Record a model variant's uploaded chunks, parents first, so that routers find them in S3."""

@@ -218,6 +218,15 @@ class CacheCleaner:
             self._start_purge(owner, purge.serial)
             self._sync_due.set()
 
+    def applied_version(self, owner: str) -> str | None:
+        """Return the version of the rules that is applied to an owner's data, or None if none is or a purge is running.
+
+        Two workers for which this is equal hold no data of the owner from before any purge that either knows.
+        """
+        if self._version == _NO_VERSION or owner in self._running:
+            return None
+        return self._version
+
     async def _read_rules(self) -> None:
         """Fetch the rules if they have changed or a full read is due, and start the purges that are new."""
         async with self._rules_lock:  # An older answer must not replace a newer one.

@@ -31,6 +31,7 @@ from segue.service.logs import get_logger
 from segue.supervision import wait_until_set
 from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
+from segue_worker.kv_transfer.standby.primary import Primary
 from segue_worker.kv_transfer.tiers.local.cache import LocalCache
 from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from segue_worker.kv_transfer.tiers.ssd import erasure as ssd_erasure
@@ -48,12 +49,18 @@ class Eraser:
     """Deletes from the storage of one worker. `ssd_path` is its chunk directory. Use it on the event loop only."""
 
     def __init__(
-        self, cache: LocalCache, ssd_path: Path | None, checkpointer: ChunkCheckpointer, reads: SharedReads
+        self,
+        cache: LocalCache,
+        ssd_path: Path | None,
+        checkpointer: ChunkCheckpointer,
+        reads: SharedReads,
+        standby: Primary,
     ) -> None:
         self._cache = cache
         self._ssd_path = ssd_path
         self._checkpointer = checkpointer
         self._reads = reads
+        self._standby = standby
         self._disk = DaemonExecutor(1, "ssd-erase")
         self._applied: dict[str, int] = {}  # The serial number of the last purge applied to the SSD, by owner id.
         self._retentions = maintenance_pb2.RetentionList()
@@ -116,7 +123,8 @@ class Eraser:
                 await self._on_disk(partial(ssd_erasure.erase_corrupt_files, self._ssd_path, time.time() - _HOUR_S))
 
     async def stop_transfers(self, owner: str) -> None:
-        """Drop a tenant's checkpoints, and wait for its captures, uploads and downloads, which can undo a removal."""
+        """Drop a tenant's standby copies and checkpoints, and wait for their transfers, which can undo a removal."""
+        await self._standby.drop_owner(owner)
         await self._checkpointer.drop_owner(owner)
         await self._reads.wait_for_remote_reads({owner})
 

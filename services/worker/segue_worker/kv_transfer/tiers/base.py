@@ -119,10 +119,13 @@ class Transfer(threading.Event):
 
     Attributes:
         progress: The bytes received so far. Bytes that a retry receives again count twice.
+        background: Whether no request waits for the read. A peer then serves restores first, and the tier's meter
+            ignores the read, whose time says nothing about a restore's.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, background: bool = False) -> None:
         super().__init__()
+        self.background = background
         self.progress = Arrived()
         self._callbacks: list[Callable[[], object]] = []
         self._lock = threading.Lock()

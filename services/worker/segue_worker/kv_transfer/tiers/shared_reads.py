@@ -130,6 +130,15 @@ class SharedReads:
         self._running: dict[asyncio.Future[BorrowedObject], ReadCandidate] = {}
         self._running_bytes: Counter[TierKind] = Counter()
 
+    @property
+    def uses_network(self) -> bool:
+        """Whether a read from a peer or S3 is running."""
+        return any(size and is_remote(kind) for kind, size in self._running_bytes.items())
+
+    def timeout_s(self, size: int) -> float:
+        """Return the time limit for reading an object of `size` bytes."""
+        return self.settings.read_timeout_s + size / self.settings.min_read_bytes_per_s
+
     def predict_ms(self, source: Source, size: int) -> float:
         """Predict the time of a new read, which shares its tier's bandwidth with the running ones."""
         return source.meter.estimate().predict_ms(self._running_bytes[source.kind] + size)
@@ -159,7 +168,7 @@ class SharedReads:
         read = SourceRead(
             candidate,
             readers=self._hedge_readers[source.kind] if uses_hedge_threads else self._readers[source.kind],
-            timeout_s=self.settings.read_timeout_s + size / self.settings.min_read_bytes_per_s,
+            timeout_s=self.timeout_s(size),
             predicted_ms=self.predict_ms(source, size),
             queued_at=time.monotonic(),
         )

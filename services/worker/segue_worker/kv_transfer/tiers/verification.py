@@ -1,6 +1,6 @@
 """Reads a KV cache object from the SSD, a peer or S3 into the RAM tier, and verifies it there.
 
-`shared_reads` calls `read_into_ram` on its read threads, which is the only way for stored bytes to enter RAM.
+`read_into_ram` is the only way for stored bytes to enter RAM.
 
 The checks cover the header, the BLAKE3 hash of all bytes and the token ids. They run once, when the bytes enter RAM.
 Later readers compare only the token ids with their own prompt.
@@ -9,6 +9,7 @@ Later readers compare only the token ids with their own prompt.
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
 
 from segue.continuation.errors import ObjectError, TokenMismatchError
 from segue.continuation.hashing import Tokens, pack_tokens
@@ -17,6 +18,7 @@ from segue.continuation.objects import ObjectView, open_object
 from segue_worker.kv_transfer.tiers.base import ExpectedObject, Source, Transfer
 from segue_worker.kv_transfer.tiers.errors import SizeMismatchError
 from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject, RamTier
+from segue_worker.read_cost import TimedRead
 
 _LOG = logging.getLogger(__name__)
 
@@ -32,10 +34,14 @@ def read_into_ram(
     """
     key = expected.key
     transfer = transfer or Transfer()
+
+    def received() -> int:
+        return min(transfer.progress.size, expected.size)
+
     with (
         ram.allocate(expected.size, timeout_s=timeout_s) as allocation,  # Freed on exit, unless it is committed.
         # The tier's meter times the read. It follows the progress, so that even a cancelled read shows the speed.
-        source.meter.reading(lambda: min(transfer.progress.size, expected.size)) as read,
+        nullcontext(TimedRead(received)) if transfer.background else source.meter.reading(received) as read,
     ):
         try:
             # A peer may deliver any copy of the object, and the returned key has that copy's content id.

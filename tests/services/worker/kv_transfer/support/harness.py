@@ -78,6 +78,7 @@ class StorageWorker:
             worker=self.folder.name,
             address="127.0.0.1:1",
             family="ipv4",
+            models=[self.model.fingerprint],
             volume_id=self.storage.volume_id,
             peer_port=peer_port or self.storage.peer_port,
         )

@@ -149,6 +149,10 @@ class LocalCache:
         """Return whether a restore would find an object in RAM."""
         return self._caches_in_ram and bool(self.ram.find(*object_id))
 
+    def has(self, object_id: ObjectId) -> bool:
+        """Return whether a restore would find an object in RAM or on the SSD."""
+        return any(tier.find(*object_id) for tier in self.tiers)
+
     def borrow(self, object_id: ObjectId, *, is_use: bool = True) -> BorrowedObject | None:
         """Return any copy of an object in RAM, or None. The caller must release it.
 

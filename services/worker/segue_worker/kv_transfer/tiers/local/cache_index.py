@@ -30,6 +30,7 @@ class Entry:
         stored_at: The Unix time at which this tier stored it.
         used_at: The Unix time of its last use.
         readers: The number of readers that have borrowed it.
+        pinned: Whether `pop_victim` passes it over, even without readers.
         removed: Whether it has left the index. Its readers can still finish.
     """
 
@@ -38,6 +39,7 @@ class Entry:
     stored_at: float
     used_at: float
     readers: int = 0
+    pinned: bool = False
     removed: bool = False
 
 
@@ -130,8 +132,22 @@ class CacheIndex:
             return False
         if entry.removed:
             return True
-        self._order.unprotect(entry.key, time.monotonic())
+        if not entry.pinned:
+            self._order.unprotect(entry.key, time.monotonic())
         return False
+
+    def pin(self, entry: Entry) -> None:
+        """Take an entry out of the eviction order until `unpin`, and postpone its expiry."""
+        entry.used_at = time.time()
+        if not entry.pinned:
+            entry.pinned = True
+            self._order.protect(entry.key, is_use=False)
+
+    def unpin(self, entry: Entry) -> None:
+        """Return an entry to the eviction order, as if it had just been read."""
+        entry.pinned = False
+        if not entry.readers:
+            self._order.unprotect(entry.key, time.monotonic())
 
     def remove(self, entry: Entry) -> bool:
         """Hide an entry from lookups. Return True if it has no readers, so that the caller must `free` it."""
@@ -158,7 +174,7 @@ class CacheIndex:
         self.reserved -= size
 
     def pop_victim(self) -> Entry | None:
-        """Remove and return the next entry to evict, or None if all are borrowed. The caller must `free` it."""
+        """Remove and return the next victim, or None if all are borrowed or pinned. The caller must `free` it."""
         key = self._order.choose_victim()
         if key is None:
             return None

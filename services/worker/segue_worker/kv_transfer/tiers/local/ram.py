@@ -16,6 +16,8 @@ An allocation can evict objects for two reasons:
 1. The tier would exceed its capacity. `CacheIndex` counts the bytes, and `EvictionOrder` picks the least valuable.
 2. No hole is large enough. `Extents` then picks the objects next to a hole, whatever their value.
 
+A pinned object, which is part of a standby copy, is evicted only for the second reason, and only if nothing else helps.
+
 An object leaves in two steps, whether it is evicted or a caller removes it:
 
 1. It is taken out of the index and out of `_by_key`, so that lookups no longer find it (`_finish_removal`).
@@ -125,6 +127,21 @@ class RamTier:
         with self._lock:
             self._index.touch(chunk_hashes)
 
+    def pin(self, fingerprint: str, owner: str, chunk_hash: str, group: str) -> bool:
+        """Keep one layer group of a chunk until `unpin`, and return whether it is stored. Pins are not counted."""
+        with self._lock:
+            keys = self._index.find(fingerprint, owner, chunk_hash, group)
+            if keys:
+                self._index.pin(self._by_key[keys[0]].entry)
+            return bool(keys)
+
+    def unpin(self, fingerprint: str, owner: str, chunk_hash: str, group: str) -> None:
+        """Undo `pin`, if the object is stored."""
+        with self._lock:
+            keys = self._index.find(fingerprint, owner, chunk_hash, group)
+            if keys:
+                self._index.unpin(self._by_key[keys[0]].entry)
+
     def borrow(self, key: ObjectKey, *, is_use: bool = True) -> BorrowedObject | None:
         """Return an object that the caller must release, or None if it is not stored.
 
@@ -186,17 +203,21 @@ class RamTier:
         # No hole is large enough. Widening one evicts its neighbours however valuable they are, so first try to evict
         # only from the tenants that hold at least an equal share of the tier.
         large_tenants = self._order.large_tenants()
-        victim_offsets = self._extents.victims_for(size, partial(self._is_evictable, owners=large_tenants))
-        if not victim_offsets:
-            victim_offsets = self._extents.victims_for(size, self._is_evictable)
+        victim_offsets = (
+            self._extents.victims_for(size, partial(self._is_evictable, owners=large_tenants))
+            or self._extents.victims_for(size, self._is_evictable)
+            or self._extents.victims_for(size, partial(self._is_evictable, even_if_pinned=True))
+        )
         for victim_offset in victim_offsets:
             self._evict(self._by_offset[victim_offset])
         return self._extents.take(size)
 
-    def _is_evictable(self, offset: int, owners: set[str] | None = None) -> bool:
+    def _is_evictable(self, offset: int, owners: set[str] | None = None, *, even_if_pinned: bool = False) -> bool:
         """Return whether an extent holds an object without readers. If `owners` is given, it must be one of theirs."""
         stored = self._by_offset.get(offset)
         if stored is None or stored.entry.readers:  # An allocation has no object yet.
+            return False
+        if stored.entry.pinned and not even_if_pinned:
             return False
         return owners is None or stored.entry.key.owner in owners
 

@@ -37,6 +37,7 @@ from segue_worker.read_cost import CostMeter, ReadCost
 _INITIAL_COST = ReadCost(latency_ms=2.0, bytes_per_ms=3_000_000)  # A link of 25 Gbit/s.
 _BACKGROUND_THREADS = 2
 _MAX_PENDING_VERIFICATIONS = 1_024
+_MAX_DIGITS = 10
 _PROBE_KEY = ObjectKey(fingerprint="00" * 32, owner="00" * 16, hash="00" * 32, group="none", content_id="00" * 32)
 """An object that no worker has."""
 _COUNTED_ERRORS: dict[type[TierError], str] = {
@@ -93,6 +94,23 @@ class PeerClient:
                 transfer.advance(count)
         self.counts.record_read(offset)
         return key
+
+    def request_copy(self, peer: Peer, standby_request: bytes, timeout_s: float) -> int:
+        """Send a serialized `StandbyRequest`, and return the number of chunks that the peer has. This blocks.
+
+        Raises:
+            TierFullError: If the peer refuses the copy.
+            TierError: If the request fails in another way.
+        """
+        request = Request("PUT", peer.address, peer.epoch, body=standby_request)
+        reply = bytearray(_MAX_DIGITS)
+        length = 0
+        with self._connections.send(request, timeout_s, Transfer()) as body:
+            while length < min(body.size or 0, _MAX_DIGITS):
+                length += body.read_into(memoryview(reply)[length:])
+        if not reply[:length].isdigit():
+            raise ServerFailedError(f"{request}: the response is not a number", remedy="check the peer's version")
+        return int(reply[:length])
 
     def request_verification(self, peer: Peer, key: ObjectKey) -> None:
         """Ask a peer, in the background, to drop its copy of an object if that is corrupt. Thread-safe.
@@ -161,6 +179,7 @@ class Peer:
 
 def _check_headers(body: Body, request: Request, size: int) -> ObjectKey:
     """Return the key of the copy that a peer is sending, if that is a requested one and has `size` bytes."""
+    assert request.key is not None
     key = None
     with suppress(IdentityError):
         key = replace(request.key, content_id=body.content_id)

@@ -30,7 +30,15 @@ from segue_worker.kv_transfer.tiers.errors import (
     TierTimeoutError,
     UnreachableError,
 )
-from segue_worker.kv_transfer.tiers.peer.protocol import CONTENT_ID_HEADER, EPOCH_HEADER, ERROR_STATUSES, IDLE_S
+from segue_worker.kv_transfer.tiers.peer.protocol import (
+    BACKGROUND_PRIORITY,
+    CONTENT_ID_HEADER,
+    EPOCH_HEADER,
+    ERROR_STATUSES,
+    IDLE_S,
+    PRIORITY_HEADER,
+    STANDBY_PATH,
+)
 
 _MAX_IDLE_CONNECTIONS = 128  # To all peers together.
 _MAX_REASON_CHARS = 1_000
@@ -38,15 +46,20 @@ _ERROR_TYPES = {status.value: error_type for error_type, status in ERROR_STATUSE
 
 
 class Request(NamedTuple):
-    """A request to the worker process with this HOST:PORT and epoch."""
+    """A request to the worker process with this HOST:PORT and epoch. A PUT has a `body`, and the others a `key`."""
 
-    method: Literal["GET", "POST"]
+    method: Literal["GET", "POST", "PUT"]
     address: str
     epoch: int
-    key: ObjectKey
+    key: ObjectKey | None = None
+    body: bytes | None = None
+
+    @property
+    def path(self) -> str:
+        return STANDBY_PATH if self.key is None else f"/{self.key.text}"
 
     def __str__(self) -> str:
-        return f"{self.key.text} from {self.address}"
+        return f"{self.path.removeprefix('/')} from {self.address}"
 
 
 class _Connection(http.client.HTTPConnection):
@@ -79,12 +92,15 @@ class _Connection(http.client.HTTPConnection):
         self.limit_next_wait()
         sock.connect(address)
 
-    def exchange(self, request: Request) -> http.client.HTTPResponse:
+    def exchange(self, request: Request, *, background: bool) -> http.client.HTTPResponse:
         """Send a request, and wait for the headers of its response."""
+        headers = {EPOCH_HEADER: str(request.epoch)}
+        if background:
+            headers[PRIORITY_HEADER] = BACKGROUND_PRIORITY
         is_reused = self.sock is not None
         try:
             self.limit_next_wait()
-            self.request(request.method, f"/{request.key.text}", headers={EPOCH_HEADER: str(request.epoch)})
+            self.request(request.method, request.path, request.body, headers)
             self.limit_next_wait()
             return self.getresponse()
         except (ConnectionError, ssl.SSLError):
@@ -92,7 +108,7 @@ class _Connection(http.client.HTTPConnection):
                 raise
         # A server may close a kept-alive connection at any moment (RFC 9112, section 9.3.1).
         self.close()
-        return self.exchange(request)
+        return self.exchange(request, background=background)
 
     def limit_next_wait(self) -> None:
         """Set the socket's timeout. Raise `OSError` if the request is aborted or past its deadline."""
@@ -165,7 +181,10 @@ class PeerConnections:
         connection.deadline = time.monotonic() + timeout_s
         response = None
         try:
-            with transfer.on_cancel(connection.abort), connection.exchange(request) as response:
+            with (
+                transfer.on_cancel(connection.abort),
+                connection.exchange(request, background=transfer.background) as response,
+            ):
                 if response.status != HTTPStatus.OK:
                     reason = response.read(_MAX_REASON_CHARS).decode(errors="replace")
                     raise _ERROR_TYPES.get(response.status, ServerFailedError)(f"{request}: {reason}")

@@ -18,6 +18,7 @@ import math
 import random
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 from segue.contracts.v1 import registration_pb2
 from segue.leases import MAX_UNLISTED_S
@@ -33,6 +34,16 @@ _PROBE_RETRY_S = 1.0
 _FAILED_PROBES_UNTIL_WARNING = 10  # A few fail whenever workers come and go.
 
 
+class ListedPeer(NamedTuple):
+    """Another worker's process, as the endpoint map lists it. `models` has its fingerprints."""
+
+    worker: str
+    source: Peer
+    node: str
+    zone: str
+    models: tuple[str, ...]
+
+
 class PeerDirectory:
     """Maps the ids of other workers to readable sources.
 
@@ -46,6 +57,7 @@ class PeerDirectory:
         self._own_id = own_id
         self._clock = clock
         self._peers: dict[str, Peer] = {}
+        self._listed: list[ListedPeer] = []
         self._forget_at: dict[str, float] = {}  # When each peer that is missing from the latest map expires.
         self._peer_found = asyncio.Event()
 
@@ -54,6 +66,10 @@ class PeerDirectory:
         if self._has_expired(worker):
             return None
         return self._peers.get(worker)
+
+    def serving(self, fingerprint: str) -> list[ListedPeer]:
+        """Return the other workers of a model variant in the latest map."""
+        return [peer for peer in self._listed if fingerprint in peer.models]
 
     def _has_expired(self, worker: str) -> bool:
         """Return whether a worker has been missing from the endpoint map for `MAX_UNLISTED_S`."""
@@ -67,6 +83,7 @@ class PeerDirectory:
 
     def _on_endpoint_map(self, endpoint_map: registration_pb2.EndpointMap) -> None:
         listed: dict[str, Peer] = {}
+        self._listed = []
         for endpoint in endpoint_map.endpoints:
             if endpoint.worker == self._own_id or not endpoint.peer_port:
                 continue
@@ -76,6 +93,7 @@ class PeerDirectory:
             if peer is None or (peer.address, peer.epoch) != (address, endpoint.epoch):
                 peer = self.client.peer(address, endpoint.epoch)
             listed[endpoint.worker] = peer
+            self._listed.append(ListedPeer(endpoint.worker, peer, endpoint.node, endpoint.zone, tuple(endpoint.models)))
 
         # Keep the workers that have left the map, each until the time that was set when it first went missing.
         unlisted = {

@@ -8,7 +8,7 @@ from __future__ import annotations
 import socket
 import ssl
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
@@ -23,13 +23,17 @@ from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.settings import is_wildcard
 from segue.sockets import interrupt, try_each_address
-from segue_worker.kv_transfer.tiers.errors import AccessRefusedError, TierError
+from segue_worker.kv_transfer.tiers.errors import AccessRefusedError, TierError, TierFullError
 from segue_worker.kv_transfer.tiers.peer.protocol import (
+    BACKGROUND_PRIORITY,
     CONTENT_ID_HEADER,
     EPOCH_HEADER,
     ERROR_STATUSES,
     IDLE_S,
+    MAX_BODY_SIZE,
+    PRIORITY_HEADER,
     SILENCE_S,
+    STANDBY_PATH,
 )
 from segue_worker.kv_transfer.tiers.peer.server import PeerServer
 
@@ -51,6 +55,10 @@ class PeerListener:
         access: Checks the role in a client's certificate.
         silence_s: How long a client may take for its handshake, and for receiving each block.
 
+    Attributes:
+        on_copy_request: Answers the body of a PUT, on the connection's thread. It may raise `ValueError` or an error of
+            `ERROR_STATUSES`.
+
     Raises:
         StartError: If the address cannot be bound.
     """
@@ -65,6 +73,7 @@ class PeerListener:
     ) -> None:
         self.chunks = chunks
         self.access = access
+        self.on_copy_request: Callable[[bytes], int] = _refuse_copy
         self._tls = tls
         self._silence_s = silence_s
         self._socket = _bind(listen)
@@ -160,26 +169,20 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         try:
             self._authorize()
-            key = parse_key(self.path.removeprefix("/"))
-            epoch = int(self.headers.get(EPOCH_HEADER, "0"))
         except AccessDeniedError as error:
+            self.close_connection = True  # The request may have a body, which is not read.
             self._send_text(ERROR_STATUSES[AccessRefusedError], str(error))
-            return
-        except (IdentityError, ValueError) as error:
-            self._send_text(HTTPStatus.BAD_REQUEST, str(error))
             return
 
         with self._listener.answering(self.connection):
             try:
-                if self.command == "GET":
-                    self._send_object(key, epoch)
-                else:
-                    self._listener.chunks.verify(key, epoch)
-                    self._send_text(HTTPStatus.OK, "")
+                self._answer()
+            except (IdentityError, ValueError) as error:
+                self._send_text(HTTPStatus.BAD_REQUEST, str(error))
             except TierError as error:
                 self._send_text(ERROR_STATUSES[type(error)], str(error))
 
-    do_POST = do_GET  # noqa: N815
+    do_POST = do_PUT = do_GET  # noqa: N815
 
     def log_message(self, format: str, *args: Any) -> None:
         """Log nothing. The base class would write to stderr."""
@@ -190,9 +193,33 @@ class _Handler(BaseHTTPRequestHandler):
             names = [value for part in certificate["subject"] for name, value in part if name == "commonName"]
             self._listener.access.authorize("peer_port", PEER_PORT_ROLES, ",".join(names), self.client_address[0])
 
+    def _answer(self) -> None:
+        body = self._read_body() if self.command == "PUT" else b""
+        epoch = int(self.headers.get(EPOCH_HEADER, "0"))
+        match self.command:
+            case "GET":
+                self._send_object(parse_key(self.path.removeprefix("/")), epoch)
+            case "POST":
+                self._listener.chunks.verify(parse_key(self.path.removeprefix("/")), epoch)
+                self._send_text(HTTPStatus.OK, "")
+            case "PUT":
+                self._listener.chunks.check_epoch(epoch)
+                self._send_text(HTTPStatus.OK, str(self._listener.on_copy_request(body)))
+
+    def _read_body(self) -> bytes:
+        length = self.headers.get("Content-Length", "")
+        if self.path != STANDBY_PATH or not length.isdecimal() or int(length) > MAX_BODY_SIZE:
+            self.close_connection = True
+            raise ValueError(f"expected {STANDBY_PATH} with up to {MAX_BODY_SIZE} bytes, got {self.path} with {length}")
+        body = self.rfile.read(int(length))
+        if len(body) < int(length):
+            raise ConnectionError("the request's body ended early")
+        return body
+
     def _send_object(self, key: ObjectKey, epoch: int) -> None:
         """Send an object. A `TierError` is raised only before the response has begun."""
-        with closing(self._listener.chunks.stream(key, epoch)) as blocks:
+        background = self.headers.get(PRIORITY_HEADER) == BACKGROUND_PRIORITY
+        with closing(self._listener.chunks.stream(key, epoch, background=background)) as blocks:
             first = next(blocks)
             self.send_response_only(HTTPStatus.OK)
             self.send_header("Content-Length", str(first.object_size))
@@ -212,6 +239,10 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Type", "text/plain; charset=utf-8")
         self.end_headers()
         self.wfile.write(body)
+
+
+def _refuse_copy(body: bytes) -> int:
+    raise TierFullError("this worker keeps no standby copies", remedy="ask another worker")
 
 
 def _bind(listen: str) -> socket.socket:

@@ -2,6 +2,8 @@
 
     GET /<object key>    Send the object. The content id `ANY_CONTENT` in the key accepts any copy.
     POST /<object key>   The object has arrived corrupt. Hash its file on the SSD, and drop that if it is corrupt too.
+    PUT /standby         Keep the copy that the body, a `StandbyRequest`, describes. The response has the number of
+                         its chunks that RAM could restore already, in decimal.
 
 A refusal has a status from `ERROR_STATUSES`, and its reason as the body.
 """
@@ -16,6 +18,7 @@ from segue_worker.kv_transfer.tiers.errors import (
     MissingObjectError,
     StaleEpochError,
     TierError,
+    TierFullError,
 )
 
 EPOCH_HEADER = "Segue-Epoch"
@@ -24,11 +27,22 @@ EPOCH_HEADER = "Segue-Epoch"
 CONTENT_ID_HEADER = "Segue-Content-Id"
 """In a response, the content id of the copy that it carries."""
 
+PRIORITY_HEADER = "Priority"
+BACKGROUND_PRIORITY = "u=7"
+"""The lowest urgency of RFC 9218 marks a read for a standby copy, which waits while restores are being served."""
+BACKGROUND_STREAMS = 4
+"""A worker sends at most this many objects at once for standby copies, and reads as many."""
+
+STANDBY_PATH = "/standby"
+MAX_BODY_SIZE = 16 << 20
+"""The limit for a request's body, which has space for four million tokens."""
+
 ERROR_STATUSES: dict[type[TierError], HTTPStatus] = {
     AccessRefusedError: HTTPStatus.FORBIDDEN,
     MissingObjectError: HTTPStatus.NOT_FOUND,
     StaleEpochError: HTTPStatus.PRECONDITION_FAILED,
     BusyPeerError: HTTPStatus.SERVICE_UNAVAILABLE,
+    TierFullError: HTTPStatus.INSUFFICIENT_STORAGE,
 }
 
 SILENCE_S = 5.0

@@ -3,6 +3,9 @@
 An object is protected from eviction for its whole stream. An object in RAM is sent without a copy. Files are read on
 separate threads, so that a stream can time out and free its slot even if the disk hangs.
 
+Streams for standby copies are background streams. They are few, and start only while no other stream runs or waits.
+They count neither as a use of their objects nor against `idle_since`, so they do not prolong a drain.
+
 This side does not verify what it sends. A receiver that gets corrupt bytes reports that, and `verify` then checks the
 file.
 """
@@ -25,7 +28,7 @@ from segue_worker.kv_transfer.metrics import PeerServerCounts
 from segue_worker.kv_transfer.tiers.base import ANY_CONTENT
 from segue_worker.kv_transfer.tiers.errors import BusyPeerError, MissingObjectError, StaleEpochError, TierError
 from segue_worker.kv_transfer.tiers.local.ram import RamTier
-from segue_worker.kv_transfer.tiers.peer.protocol import SILENCE_S
+from segue_worker.kv_transfer.tiers.peer.protocol import BACKGROUND_STREAMS, SILENCE_S
 from segue_worker.kv_transfer.tiers.ssd.direct_io import aligned_buffer
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
 
@@ -79,6 +82,7 @@ class PeerServer:
         self._max_streams = max_streams
         self._wait_s = wait_s
         self._disk_timeout_s = disk_timeout_s
+        self._background_streams = 0
         self._last_stream_ended_at = -math.inf
         self._lock = threading.Condition()  # Guards the counts, and is notified when a stream ends.
         self._disk = DaemonExecutor(_DISK_THREADS, "peer-disk")
@@ -88,7 +92,7 @@ class PeerServer:
         with self._lock:
             return math.inf if self.counts.streams or self.waiting else self._last_stream_ended_at
 
-    def stream(self, wanted: ObjectKey, epoch: int) -> Generator[Block, None, None]:
+    def stream(self, wanted: ObjectKey, epoch: int, *, background: bool = False) -> Generator[Block, None, None]:
         """Yield an object in one or more blocks. The caller must close the generator.
 
         Raises:
@@ -97,9 +101,11 @@ class PeerServer:
             BusyPeerError: If too many objects are being sent.
         """
         self._find(wanted, epoch)  # Called only for its errors, so that a request that must fail does not wait.
-        with self._slot():
+        with self._background_slot() if background else self._slot():
             tier, key = self._find(wanted, epoch)[0]  # The copies may have changed during the wait.
-            blocks = _from_ram(tier, key) if isinstance(tier, RamTier) else self._from_ssd(tier, key)
+            blocks = (
+                _from_ram(tier, key, is_use=not background) if isinstance(tier, RamTier) else self._from_ssd(tier, key)
+            )
             with closing(blocks):
                 for block in blocks:
                     with self._lock:
@@ -118,13 +124,17 @@ class PeerServer:
         """Stop the threads that read files."""
         self._disk.shutdown()
 
-    def _find(self, wanted: ObjectKey, epoch: int) -> list[tuple[RamTier | SsdTier, ObjectKey]]:
-        """Return each copy of an object with its tier, best first. There is at least one."""
+    def check_epoch(self, epoch: int) -> None:
+        """Raise `StaleEpochError` unless a request's epoch is this process's."""
         if not self.epoch or epoch != self.epoch:
             raise StaleEpochError(
                 f"the request is for epoch {epoch}, but this process has epoch {self.epoch}",
                 remedy="read the endpoint map again",
             )
+
+    def _find(self, wanted: ObjectKey, epoch: int) -> list[tuple[RamTier | SsdTier, ObjectKey]]:
+        """Return each copy of an object with its tier, best first. There is at least one."""
+        self.check_epoch(epoch)
         copies = [
             (tier, key)
             for tier in self._tiers
@@ -156,7 +166,25 @@ class PeerServer:
             with self._lock:
                 self.counts.streams -= 1
                 self._last_stream_ended_at = time.monotonic()
-                self._lock.notify()
+                self._lock.notify_all()
+
+    @contextmanager
+    def _background_slot(self) -> Iterator[None]:
+        """Hold one of the slots for background streams. Raise `BusyPeerError` if none becomes usable in time."""
+
+        def may_start() -> bool:
+            return not (self.counts.streams or self.waiting) and self._background_streams < BACKGROUND_STREAMS
+
+        with self._lock:
+            if not self._lock.wait_for(may_start, self._wait_s):
+                raise BusyPeerError("this worker is serving restores or other standby copies", remedy="ask again")
+            self._background_streams += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._background_streams -= 1
+                self._lock.notify_all()
 
     def _from_ssd(self, ssd: SsdTier, key: ObjectKey) -> Generator[Block, None, None]:
         """Yield a file's blocks, reading one block ahead on another thread."""
@@ -179,8 +207,8 @@ class PeerServer:
             raise MissingObjectError(f"{key.text} cannot be read ({error!r})", remedy="try another tier") from error
 
 
-def _from_ram(ram: RamTier, key: ObjectKey) -> Generator[Block, None, None]:
-    borrowed = ram.borrow(key)
+def _from_ram(ram: RamTier, key: ObjectKey, *, is_use: bool) -> Generator[Block, None, None]:
+    borrowed = ram.borrow(key, is_use=is_use)
     if borrowed is None:
         raise MissingObjectError("the object has just been evicted", remedy="try another tier")
     with borrowed:

@@ -214,3 +214,20 @@ class RamMachine(RuleBasedStateMachine):
 
 TestRamMachine = RamMachine.TestCase
 TestRamMachine.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)
+
+
+def test_pinned_objects_are_evicted_only_for_a_hole_that_nothing_else_can_make() -> None:
+    ram = RamTier(memoryview(bytearray(8 * CHUNK)), cap=8 * CHUNK)
+    pinned = set()
+    for index in range(8):
+        with add(ram, CHUNK) as cached:
+            key = cached.key
+            if index % 2 and ram.pin(key.fingerprint, key.owner, key.hash, key.group):
+                pinned.add(key)
+
+    for _ in range(20):
+        add(ram, CHUNK).release()
+    assert len(pinned) == 4 and pinned <= set(ram.objects())
+
+    add(ram, 2 * CHUNK).release()  # Every second chunk is pinned, so no two neighbours are evictable.
+    assert len(pinned - set(ram.objects())) == 1

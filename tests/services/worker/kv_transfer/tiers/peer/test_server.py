@@ -1,5 +1,6 @@
 """The peer server holds an object for a whole stream, limits the streams, and is not held up by a hung disk."""
 
+import math
 import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -12,7 +13,7 @@ from segue_worker.kv_transfer.metrics import PeerServerCounts
 from segue_worker.kv_transfer.tiers.errors import BusyPeerError, MissingObjectError, StaleEpochError
 from segue_worker.kv_transfer.tiers.peer.server import PeerServer
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
-from tests.services.worker.kv_transfer.support.faults import stalled
+from tests.services.worker.kv_transfer.support.faults import sampled, stalled
 from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S, wait_until
 from tests.services.worker.kv_transfer.tiers.support.memory import commit, new_ram
 from tests.services.worker.kv_transfer.tiers.support.peers import EPOCH
@@ -98,3 +99,19 @@ def test_a_stream_from_a_hung_disk_ends_and_then_leaks_nothing(server, ssd, call
         assert len(receive(server.stream(IN_RAM.key, EPOCH))) == IN_RAM.size
         assert ssd.occupancy().readers
     wait_until(lambda: ssd.occupancy().readers == 0)
+
+
+def test_a_background_stream_waits_for_restores_and_takes_none_of_their_slots(server):
+    restore = server.stream(IN_RAM.key, EPOCH)
+    next(restore)
+    with ThreadPoolExecutor(1) as thread, sampled(server._lock, "wait", lambda: None) as waits:
+        copy = server.stream(IN_RAM.key, EPOCH, background=True)
+        first_block = thread.submit(next, copy)
+        wait_until(lambda: waits)
+        assert not first_block.done()
+        restore.close()
+        first_block.result()
+
+    with closing(copy):
+        assert server.idle_since < math.inf
+        assert len(receive(server.stream(IN_RAM.key, EPOCH))) == IN_RAM.size
