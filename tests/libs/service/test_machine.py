@@ -41,3 +41,13 @@ def test_limits(files: dict[str, str], cores: int, memory: int | None, tmp_path:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert (machine.usable_cores(tmp_path), machine.memory_below_limit(tmp_path)) == (cores, memory)
+
+
+def test_containers_with_different_host_names_share_their_nodes_id(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: "pod")
+    assert machine.node_id(tmp_path) == "pod"
+
+    folder = tmp_path / "proc/sys/kernel/random"
+    folder.mkdir(parents=True)
+    (folder / "boot_id").write_text("1f0c\n")
+    assert machine.node_id(tmp_path) == "1f0c"

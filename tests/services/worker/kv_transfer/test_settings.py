@@ -78,3 +78,14 @@ def test_a_ram_tier_below_the_gpus_cache_is_a_warning(caplog, device: str, ram_g
     # Full attention takes 16 KiB per token, so 3 GiB hold 196,608 tokens. The GPU has 4,096 pages of 64 tokens.
     for fields in (record.segue_fields for record in caplog.records):
         assert (fields["ram_tokens"], fields["gpu_tokens"]) == (196_608, 262_144) and "4GiB" in fields["remedy"]
+
+
+def test_the_standby_setting_and_the_workers_place_reach_the_storage(defaults) -> None:
+    settings = defaults(llama_layout(32), standby_min_tokens=8_192, zone="a")
+    assert (settings.standby_min_tokens, settings.zone, settings.node) == (8_192, "a", machine.node_id())
+
+
+@pytest.mark.parametrize("settings", [{"ram_bytes": 0}, {"engine": "remote", "engine_url": "http://127.0.0.1:8000"}])
+def test_standby_copies_are_refused_without_a_ram_tier(settings: dict[str, object]) -> None:
+    with pytest.raises(ValueError, match="standby_min_tokens needs"):
+        WorkerSettings(standby_min_tokens=8_192, **settings)

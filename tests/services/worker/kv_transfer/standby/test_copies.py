@@ -264,6 +264,19 @@ async def test_copies_wait_for_the_standbys_restores(start, stored):
     await until_copied(source)
 
 
+async def test_copies_wait_for_the_primarys_restores_and_do_not_measure_the_peer_tier(start):
+    source = await start("primary")
+    standby = await start("standby")
+    server = source.storage.peer_server
+    with server._slot(), sampled(server, "_background_slot", lambda: None) as reads:
+        admit(source)
+        await until(lambda: reads)
+        assert objects_read(standby) == 0
+    with patch.object(standby.peers.client.meter, "reading") as timed_read:
+        await until_copied(source)
+    timed_read.assert_not_called()
+
+
 async def test_malformed_requests_are_refused(start):
     source = await start("primary")
     standby = await start("standby")

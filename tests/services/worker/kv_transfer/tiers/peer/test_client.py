@@ -221,7 +221,7 @@ def test_a_read_from_a_silent_peer_ends_without_a_timeout(served, link, large, s
         peer = served.connect(address)
         return thread.submit(peer.read_into, large.expected.key, buffer, timeout_s=NEVER_S, transfer=transfer)
 
-    def send_one_byte(key, epoch):
+    def send_one_byte(key, epoch, background):
         yield Block(memoryview(b"x"), buffer.nbytes, key.content_id)
         finished.wait()
 
@@ -263,7 +263,7 @@ def test_a_trickle_does_not_extend_the_timeout(served: ServedPeer, large, monkey
     if hides_openssl:
         monkeypatch.setattr("segue.bulk_read.response.record_reader", lambda sock: None)
 
-    def trickle(key, epoch):
+    def trickle(key, epoch, background):
         while True:
             yield Block(memoryview(b"x"), large.encoded.size, key.content_id)
             time.sleep(0.005)
@@ -276,7 +276,7 @@ def test_a_trickle_does_not_extend_the_timeout(served: ServedPeer, large, monkey
 def test_a_reader_that_stops_reading_loses_its_stream(served: ServedPeer, large) -> None:
     ended = threading.Event()
 
-    def endless(key, epoch):
+    def endless(key, epoch, background):
         try:
             while True:
                 yield Block(memoryview(bytes(1 << 20)), 1 << 40, key.content_id)
@@ -292,7 +292,7 @@ def test_a_reader_that_stops_reading_loses_its_stream(served: ServedPeer, large)
 
 
 def test_a_disk_error_in_the_middle_of_a_body_ends_the_read(served: ServedPeer, large) -> None:
-    def fail_after_a_block(key, epoch):
+    def fail_after_a_block(key, epoch, background):
         yield Block(memoryview(b"x"), large.encoded.size, key.content_id)
         raise MissingObjectError("the disk has failed")
 

@@ -70,6 +70,17 @@ def test_only_a_worker_may_read(pki, serve):
     assert read_as(pki(Role.WORKER).tls, served)
 
 
+def test_only_a_worker_may_ask_for_a_standby_copy(pki, serve):
+    served = serve(pki(Role.WORKER).tls)
+    served.listener.on_copy_request = Mock(side_effect=len)
+    for role in OTHER_ROLES:
+        with closing(PeerClient(pki(role).tls, NEVER_S)) as client, pytest.raises(TierError):
+            client.request_copy(client.peer(served.address, EPOCH), b"request", NEVER_S)
+        assert served.listener.access.counters["peer_port", role].denied == 1
+    served.listener.on_copy_request.assert_not_called()
+    assert served.client.request_copy(served.peer, bytes(400_000), NEVER_S) == 400_000
+
+
 def test_only_a_worker_may_serve(pki, serve):
     for role in OTHER_ROLES:
         with pytest.raises(UnreachableError, match="CERTIFICATE_VERIFY_FAILED"):
