@@ -171,14 +171,16 @@ class EvictionOrder:
         Returns:
             The object, or None if all are protected.
         """
-        owner = self._owners_by_excess.first()
-        if owner is None:
-            return None
-        tenant = self._tenants[owner]
-        victim = tenant.evictable.first()
-        assert victim is not None, "only tenants with an evictable object are ranked"
-        tenant.clock = max(tenant.clock, tenant.evictable.priority_of(victim))
+        victim = self.next_victim()
+        if victim is not None:
+            tenant = self._tenants[victim.owner]
+            tenant.clock = max(tenant.clock, tenant.evictable.priority_of(victim))
         return victim
+
+    def next_victim(self) -> ObjectKey | None:
+        """Return what `choose_victim` would, without changing anything."""
+        owner = self._owners_by_excess.first()
+        return None if owner is None else self._tenants[owner].evictable.first()
 
     def large_tenants(self) -> set[str]:
         """Return the owners that hold at least an equal share of all bytes."""

@@ -65,11 +65,12 @@ class Extents:
             start = before
         self._add_hole(start, end - start)
 
-    def victims_for(self, size: int, is_evictable: Callable[[int], bool]) -> list[int]:
+    def victims_for(self, size: int, is_evictable: Callable[[int], bool], start: int = 0) -> list[int]:
         """Return the extents to free for a hole of `size` bytes, or an empty list if that is impossible.
 
         Call this after `take` has failed. Each hole is widened forwards and then backwards, until it is large enough
         or meets extents that cannot be evicted. The largest holes go first, because they need the fewest evictions.
+        If no hole can be widened, the victims are the first suitable ones from the extent at `start` on, or else any.
         """
         for hole_length, hole in reversed(self._holes):
             missing = size - hole_length
@@ -77,7 +78,7 @@ class Extents:
             victims_before, missing = self._widen(self._before(hole), missing, is_evictable)
             if missing <= 0:
                 return victims_after + victims_before
-        return self._first_evictable_run(size, is_evictable)
+        return self._first_evictable_run(size, is_evictable, start) or self._first_evictable_run(size, is_evictable, 0)
 
     def _widen(
         self, neighbours: Iterator[int], missing: int, is_evictable: Callable[[int], bool]
@@ -98,11 +99,10 @@ class Extents:
             missing -= self._lengths[offset]
         return victims, missing
 
-    def _first_evictable_run(self, size: int, is_evictable: Callable[[int], bool]) -> list[int]:
-        """Return adjacent evictable extents that cover `size` bytes. This is for when no hole can be widened."""
+    def _first_evictable_run(self, size: int, is_evictable: Callable[[int], bool], offset: int) -> list[int]:
+        """Return adjacent evictable extents that cover `size` bytes, searching from `offset` on."""
         victims: list[int] = []
         length = 0
-        offset = 0
         while offset in self._lengths:
             if offset in self._taken and is_evictable(offset):
                 victims.append(offset)

@@ -203,9 +203,12 @@ class RamTier:
         # No hole is large enough. Widening one evicts its neighbours however valuable they are, so first try to evict
         # only from the tenants that hold at least an equal share of the tier.
         large_tenants = self._order.large_tenants()
+        # A search from a fixed place would evict the object that the previous allocation has put there.
+        least_valuable = self._order.next_victim()
+        start = 0 if least_valuable is None else self._by_key[least_valuable].offset
         victim_offsets = (
-            self._extents.victims_for(size, partial(self._is_evictable, owners=large_tenants))
-            or self._extents.victims_for(size, self._is_evictable)
+            self._extents.victims_for(size, partial(self._is_evictable, owners=large_tenants), start)
+            or self._extents.victims_for(size, self._is_evictable, start)
             or self._extents.victims_for(size, partial(self._is_evictable, even_if_pinned=True))
         )
         for victim_offset in victim_offsets:

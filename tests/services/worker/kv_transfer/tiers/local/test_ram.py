@@ -231,3 +231,17 @@ def test_pinned_objects_are_evicted_only_for_a_hole_that_nothing_else_can_make()
 
     add(ram, 2 * CHUNK).release()  # Every second chunk is pinned, so no two neighbours are evictable.
     assert len(pinned - set(ram.objects())) == 1
+
+
+def test_holes_between_pinned_objects_do_not_make_new_objects_evict_each_other() -> None:
+    ram = RamTier(memoryview(bytearray(6 * CHUNK + ALIGNMENT)), cap=100 * CHUNK)
+    for size in (CHUNK, ALIGNMENT, CHUNK):
+        with add(ram, size) as cached:
+            ram.pin(cached.key.fingerprint, cached.key.owner, cached.key.hash, cached.key.group)
+    ram.remove(ram.objects()[1])
+
+    keys = []
+    for _ in range(12):
+        with add(ram, CHUNK) as cached:
+            keys.append(cached.key)
+    assert list(ram.objects()[2:]) == keys[-4:]
