@@ -109,7 +109,7 @@ from segue_worker.engines.base import (
     Reservation,
     TokensGenerated,
 )
-from segue_worker.kv_transfer.base import Checkpointer, Standby
+from segue_worker.kv_transfer.base import Checkpointer, StandbyReplication
 from segue_worker.kv_transfer.restore.manager import RestoreManager
 
 log = get_logger(__name__)
@@ -156,7 +156,7 @@ class Interpreter:
         engine: Engine,
         restores: RestoreManager,
         checkpointer: Checkpointer,
-        standby: Standby,
+        standby: StandbyReplication,
         heartbeats: HeartbeatSender,
         watchdog: EngineWatchdog,
     ) -> None:

@@ -215,7 +215,7 @@ class StandbyTokens(NamedTuple):
     copied: int = 0
 
 
-class Standby(Protocol):
+class StandbyReplication(Protocol):
     """Has other workers keep copies of this worker's long conversations, and keeps copies of theirs."""
 
     def note_admitted(self, assignment: AssignmentId, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
@@ -320,7 +320,7 @@ class KVStorage(Protocol):
     def checkpointer(self) -> Checkpointer: ...
 
     @property
-    def standby(self) -> Standby: ...
+    def standby(self) -> StandbyReplication: ...
 
     @property
     def peer_server(self) -> ChunkServer: ...

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from segue.continuation.layout import Layout, restorable_chunks
 from segue_worker.kv_transfer.tiers.local.cache import ObjectId
 
-Has = Callable[[ObjectId], bool]
+IsPresent = Callable[[ObjectId], bool]
 """Tells whether an object is present."""
 
 
@@ -49,15 +49,15 @@ class Chunks:
                 objects.update((self._id(index, group), index) for index in range(max(0, boundary - span), boundary))
         return objects
 
-    def is_present(self, index: int, has: Has) -> bool:
+    def is_present(self, index: int, has: IsPresent) -> bool:
         """Return whether a chunk is present, apart from its windows."""
         return all(has(self._id(index, group)) for group in self._groups_of_every_chunk)
 
-    def last_window_boundary(self, limit: int, has: Has) -> int:
+    def last_window_boundary(self, limit: int, has: IsPresent) -> int:
         """Return the last boundary up to `limit` whose windows are present. Without windows, that is `limit`."""
         return restorable_chunks(self._window_spans, limit, lambda index, group: has(self._id(index, group)))
 
-    def restorable(self, has: Has) -> int:
+    def restorable(self, has: IsPresent) -> int:
         """Return the last boundary that the present objects can restore."""
         missing = (index for index in range(len(self.hashes)) if not self.is_present(index, has))
         return self.last_window_boundary(next(missing, len(self.hashes)), has)

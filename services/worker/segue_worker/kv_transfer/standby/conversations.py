@@ -8,6 +8,7 @@ All times are in seconds on the caller's clock.
 
 from __future__ import annotations
 
+import math
 import random
 import secrets
 from array import array
@@ -19,9 +20,9 @@ from segue.continuation import tenancy
 from segue.continuation.chain import chunk_hashes, root
 from segue.continuation.layout import Layout
 from segue.protocol.messages import AssignmentId, GenerationRequest
-from segue.token_ids import TOKEN_BYTES, TokenIds
+from segue.token_ids import TokenIds
 from segue_worker.kv_transfer.base import StandbyTokens
-from segue_worker.kv_transfer.standby.chunks import Chunks, Has
+from segue_worker.kv_transfer.standby.chunks import Chunks, IsPresent
 from segue_worker.kv_transfer.tiers.peer.directory import ListedPeer
 
 BETWEEN_TURNS_S = 60.0
@@ -29,16 +30,16 @@ BETWEEN_TURNS_S = 60.0
 RENEW_S = 5.0
 """The longest time between two requests for a conversation's copy."""
 UNANSWERED_S = 5.0
-"""A standby is given up if a request has been failing for this long. A single failure must not move a copy."""
+"""A standby is replaced if a request has been failing for this long. A single failure must not move a copy."""
 AVOID_S = 15.0
-"""A conversation does not ask a worker again for this long after it has refused, or was given up."""
+"""A conversation does not ask a worker again for this long after it has refused or was replaced."""
 
 _MAX_IDLE = 256
-_REWRITTEN_TOKENS = 32  # A chat template may change a prompt's last tokens in the next turn.
+_REWRITTEN_TOKENS = 8  # In the next turn, a chat template may change the tokens that opened the answer.
 
 
 @dataclass(frozen=True, slots=True)
-class Extent:
+class CopySpec:
     """The part of a conversation that a standby is asked for, as in a `StandbyRequest`. All numbers count chunks."""
 
     chunks: int = 0
@@ -55,12 +56,12 @@ class Conversation:
         hashes: The hashes of the full chunks of its input and output, as of the last `Conversations.due`.
         output: The tokens that this attempt has generated.
         ended_at: When the turn ended, or None while it runs.
-        extent: What the standby is being asked for.
-        accepted_extent: What the standby has last accepted. It is asked at once if `extent` differs.
+        spec: What the standby is being asked for.
+        accepted_spec: What the standby has last accepted. It is asked at once if `spec` differs.
         copied_chunks: The prefix that the standby could restore when it last answered.
         ask_at: When to ask again otherwise.
         unanswered_since: Since when a request has been due without being accepted, or None.
-        avoid_until: For each worker that has refused or was given up, when it may be asked again.
+        left_at: For each worker that has refused or was replaced, when that last happened.
     """
 
     request: GenerationRequest
@@ -72,12 +73,12 @@ class Conversation:
 
     id: str = field(default_factory=lambda: secrets.token_hex(16))
     standby: ListedPeer | None = None
-    extent: Extent = Extent()
-    accepted_extent: Extent | None = None
+    spec: CopySpec = CopySpec()
+    accepted_spec: CopySpec | None = None
     copied_chunks: int = 0
     ask_at: float = 0.0
     unanswered_since: float | None = None
-    avoid_until: dict[ListedPeer, float] = field(default_factory=dict)
+    left_at: dict[ListedPeer, float] = field(default_factory=dict)
 
     @property
     def length(self) -> int:
@@ -86,31 +87,33 @@ class Conversation:
     def tokens(self) -> TokenIds:
         return self.request.tokens + self.output
 
-    def is_continued_by(self, request: GenerationRequest) -> bool:
-        """Return whether a request is a later turn, a resumed attempt or another choice of this conversation."""
-        prompt_tokens = self.request.output_start
+    def is_continued_by(self, later: Conversation, chunk_tokens: int) -> bool:
+        """Return whether a new request is a later turn, a resumed attempt or another choice of this conversation."""
+        end = self.request.output_start
         if self.ended_at is not None:  # While it runs, a similar prompt is more likely another question.
-            prompt_tokens = max(0, prompt_tokens - _REWRITTEN_TOKENS)
-        prompt = memoryview(self.request.tokens.data)[: prompt_tokens * TOKEN_BYTES]
-        return request.tenant_salt == self.request.tenant_salt and request.tokens.data.startswith(prompt)
+            end -= min(_REWRITTEN_TOKENS, end // 2)
+        chunks = end // chunk_tokens
+        if later.root != self.root or later.hashes[chunks - 1 : chunks] != self.hashes[chunks - 1 : chunks]:
+            return False
+        rest = slice(chunks * chunk_tokens, end)  # The last chunk's hash covers all tokens before these.
+        return later.request.tokens[rest] == self.request.tokens[rest]
 
-    def note_accepted(self, extent: Extent, copied_chunks: int, now: float) -> None:
+    def note_accepted(self, spec: CopySpec, copied_chunks: int, now: float) -> None:
         """Record the standby's answer. A copy that is catching up is asked for again at once, unless it is stuck."""
-        is_complete = copied_chunks >= max(extent.window_boundaries)
-        is_stuck = extent == self.accepted_extent and copied_chunks == self.copied_chunks
+        is_complete = copied_chunks >= max(spec.window_boundaries)
+        is_stuck = spec == self.accepted_spec and copied_chunks == self.copied_chunks
         self.ask_at = now + RENEW_S if is_complete or is_stuck else now
-        self.accepted_extent = extent
-        self.copied_chunks = min(copied_chunks, extent.chunks)
+        self.accepted_spec = spec
+        self.copied_chunks = min(copied_chunks, spec.chunks)
         self.unanswered_since = None
 
     def leave_standby(self, now: float) -> None:
-        """Give the standby up. Each further one delays the next, because the whole fleet may be full."""
+        """Stop asking the standby. Each further one delays the next, because the whole fleet may be full."""
         assert self.standby is not None
-        self.avoid_until = {peer: until for peer, until in self.avoid_until.items() if now < until}
-        self.ask_at = now + min(len(self.avoid_until), RENEW_S)
-        self.avoid_until[self.standby] = now + AVOID_S
+        self.ask_at = now + min(len(self.left_at), RENEW_S)
+        self.left_at[self.standby] = now
         self.standby = None
-        self.accepted_extent = None
+        self.accepted_spec = None
         self.copied_chunks = 0
         self.unanswered_since = None
 
@@ -146,14 +149,17 @@ class Conversations:
         root_hash = root(self._fingerprint, salt, self._layout.chunking)
         conversation = Conversation(request, tenancy.owner(salt), root_hash, list(hashes))
 
-        continued = (each for each in self._eligible() if each.is_continued_by(request))
+        continued = (each for each in self._eligible() if each.is_continued_by(conversation, self._chunk_tokens))
         earlier = max(continued, key=lambda each: each.request.output_start, default=None)
         if earlier is not None:
             pairs = enumerate(zip(earlier.hashes, hashes, strict=False))
             shared_chunks = next((index for index, (old, new) in pairs if old != new), len(hashes))
             conversation.standby = earlier.standby
-            conversation.avoid_until = dict(earlier.avoid_until)
-            conversation.extent = Extent(stored_chunks=min(earlier.extent.stored_chunks, shared_chunks))
+            conversation.left_at = dict(earlier.left_at)
+            conversation.spec = CopySpec(
+                stored_chunks=min(earlier.spec.stored_chunks, shared_chunks),
+                window_boundaries=tuple(each for each in earlier.spec.window_boundaries if each <= shared_chunks),
+            )
             conversation.copied_chunks = min(earlier.copied_chunks, shared_chunks)
             if earlier.ended_at is not None:  # The new copy replaces the old one.
                 self._idle.remove(earlier)
@@ -191,7 +197,7 @@ class Conversations:
 
     # --- Standbys ---
 
-    def due(self, now: float, peers: Sequence[ListedPeer], is_stored: Has) -> list[Conversation]:
+    def due(self, now: float, peers: Sequence[ListedPeer], is_stored: IsPresent) -> list[Conversation]:
         """Bring the conversations up to date, and return those whose standbys must be asked now.
 
         Args:
@@ -208,7 +214,7 @@ class Conversations:
         due = []
         for conversation in self._eligible():
             self._hash_output(conversation)
-            conversation.extent = self._extent(conversation, is_stored)
+            conversation.spec = self._spec(conversation, is_stored)
 
             standby = conversation.standby
             since = conversation.unanswered_since
@@ -217,9 +223,9 @@ class Conversations:
                 shares_node_needlessly = standby.node == self._node and bool(on_other_nodes)
                 if is_silent or shares_node_needlessly:
                     conversation.leave_standby(now)
-                elif conversation.extent != conversation.accepted_extent:
+                elif conversation.spec != conversation.accepted_spec:
                     conversation.ask_at = now
-            if now < conversation.ask_at or not conversation.extent.stored_chunks:
+            if now < conversation.ask_at or not conversation.spec.stored_chunks:
                 continue
 
             if conversation.standby is None:
@@ -234,10 +240,20 @@ class Conversations:
     def _choose_standby(
         self, conversation: Conversation, peers: Sequence[ListedPeer], loads: Counter[ListedPeer | None], now: float
     ) -> ListedPeer | None:
-        """Prefer this zone, and then the worker that would take the fewest of this worker's tokens after a crash."""
-        willing = [peer for peer in peers if now >= conversation.avoid_until.get(peer, now)]
-        random.shuffle(willing)  # Otherwise all primaries would choose the same workers.
-        return min(willing, key=lambda peer: (peer.zone != self._zone, loads[peer]), default=None)
+        """Return the best worker to ask, or None if all have refused recently.
+
+        Workers that have refused come last, in turns. The others are ranked by zone, and then by the tokens that they
+        would take over if this worker crashed.
+        """
+        left_at = {peer: conversation.left_at[peer] for peer in peers if peer in conversation.left_at}
+        conversation.left_at = left_at  # This forgets the workers that are gone.
+
+        def rank(peer: ListedPeer) -> tuple[float, bool, int]:
+            return left_at.get(peer, -math.inf), peer.zone != self._zone, loads[peer]
+
+        candidates = [peer for peer in peers if now >= left_at.get(peer, -math.inf) + AVOID_S]
+        random.shuffle(candidates)  # Otherwise all primaries would choose the same workers.
+        return min(candidates, key=rank, default=None)
 
     def _hash_output(self, conversation: Conversation) -> None:
         hashes = conversation.hashes
@@ -247,15 +263,18 @@ class Conversations:
             parent = hashes[-1] if hashes else conversation.root
             hashes += chunk_hashes(parent, conversation.tokens()[start:end], self._layout.chunking)
 
-    def _extent(self, conversation: Conversation, is_stored: Has) -> Extent:
+    def _spec(self, conversation: Conversation, is_stored: IsPresent) -> CopySpec:
         chunks = Chunks(self._layout, self._fingerprint, conversation.owner, conversation.hashes)
         # Chunks are captured in order, so the last stored one tells how far the engine has come.
         stored_chunks = len(chunks.hashes)
-        while stored_chunks > conversation.extent.stored_chunks and not chunks.is_present(stored_chunks - 1, is_stored):
+        while stored_chunks > conversation.spec.stored_chunks and not chunks.is_present(stored_chunks - 1, is_stored):
             stored_chunks -= 1
 
         # A resumed stream continues from the last boundary, and a turn that rewrites the answer from the prompt's.
         prompt_chunks = max(0, conversation.request.output_start - 1) // self._chunk_tokens
-        limits = (stored_chunks, min(stored_chunks, prompt_chunks))
-        boundaries = tuple(chunks.last_window_boundary(limit, is_stored) for limit in limits)
-        return Extent(len(chunks.hashes), stored_chunks, boundaries)
+        boundaries = []
+        for limit in (stored_chunks, min(stored_chunks, prompt_chunks)):
+            # A boundary stays when this worker evicts its windows, because S3 probably has them.
+            known = [boundary for boundary in conversation.spec.window_boundaries if boundary <= limit]
+            boundaries.append(max([chunks.last_window_boundary(limit, is_stored), *known]))
+        return CopySpec(len(chunks.hashes), stored_chunks, tuple(boundaries))

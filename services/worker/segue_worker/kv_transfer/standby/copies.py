@@ -4,7 +4,8 @@ A copy is accepted or refused as a whole, and never displaces another. When RAM 
 keep their copies and the others go without, instead of all taking turns.
 
 Each request starts one pass over the objects that are missing. There are no other retries, so the reads end when their
-primary does. An object comes from the primary, or from S3 if the primary has it only on its device.
+primary does. An object comes from the primary, or from S3 if the primary has it only on its device. Only one reader
+uses S3, so that a store that hangs does not hold up the copies that need none.
 
 Neither end reads or sends a copy's objects while it does so for a restore.
 """
@@ -28,6 +29,7 @@ from segue.continuation.layout import Layout
 from segue.continuation.object_format import ObjectMetadata
 from segue.continuation.tenancy import OWNER_BYTES
 from segue.contracts.v1.standby_pb2 import StandbyRequest
+from segue.service.logs import get_logger
 from segue.token_ids import TokenIds
 from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.base import CleanupVersion
@@ -44,17 +46,21 @@ from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 from segue_worker.kv_transfer.tiers.verification import read_into_ram
 
+log = get_logger(__name__)
+
 LEASE_S = 15.0
 """A copy stays pinned for this long after a request. That also lets the streams of a crashed primary arrive."""
 
-_RAM_SHARE = 0.5
+_MAX_RAM_SHARE = 0.5
 """The part of the RAM tier that copies may take."""
-_NEW_COPY_SHARE = 0.45
+_MAX_RAM_SHARE_FOR_NEW_COPY = 0.45
 """New copies are accepted only up to this part, which leaves space for the accepted ones to grow."""
 _MAX_COPIES = 1_024
+_MAX_WINDOW_BOUNDARIES = 2
 _MAX_FAILED_READS = 8
 """A pass ends after this many failed reads in a row."""
 _LOOKUP_INTERVAL_S = 30.0
+_WARNING_INTERVAL_S = 60.0
 _EXPIRY_INTERVAL_S = 1.0
 _POLL_S = 0.05
 
@@ -69,6 +75,7 @@ class _Copy:
         chunks: Their chunks.
         objects: The objects that are pinned, or will be when they arrive.
         unread: The rest of the current pass: each missing object with the index of its chunk.
+        needs_s3: Whether the primary lacked the last object, so that the next is left to the reader that uses S3.
         failed_reads: The reads that have failed since the last one that succeeded.
         s3_content_ids: The result of the last lookup in the catalog, by chunk hash and layer group.
     """
@@ -79,6 +86,7 @@ class _Copy:
     objects: set[ObjectId] = field(default_factory=set)
     expires_at: float = 0.0
     unread: deque[tuple[ObjectId, int]] = field(default_factory=deque)
+    needs_s3: bool = False
     failed_reads: int = 0
     s3_content_ids: Mapping[tuple[str, str], str] = field(default_factory=dict)
     looked_up_at: float = -math.inf
@@ -127,9 +135,9 @@ class StandbyCopies:
         self._users = Counter[ObjectId]()  # The number of copies that have each object among their `objects`.
         self._used_bytes = 0  # The size of the objects in `_users`.
         self._has_unread = asyncio.Event()
+        self._warned_at = -math.inf
         self._reading: dict[ObjectId, Transfer] = {}
-        self._lookup_lock = asyncio.Lock()
-        self._executor = DaemonExecutor(BACKGROUND_STREAMS, "standby-read", initializer=lower_priority)
+        self._executor = DaemonExecutor(BACKGROUND_STREAMS + 1, "standby-read", initializer=lower_priority)
 
     # --- Requests ---
 
@@ -153,6 +161,10 @@ class StandbyCopies:
         tokens = TokenIds.from_bytes(request.tokens)
         request.ClearField("tokens")
         hashes = chunk_hashes(request.root, tokens, self._layout.chunking)
+        if len(request.window_boundaries) > _MAX_WINDOW_BOUNDARIES:
+            raise ValueError(
+                f"{len(request.window_boundaries)} window boundaries are more than {_MAX_WINDOW_BOUNDARIES}"
+            )
         last_boundary = max(request.stored_chunks, *request.window_boundaries, 0)
         if last_boundary > len(hashes):
             raise ValueError(f"the request names {last_boundary} chunks, but has the tokens of {len(hashes)}")
@@ -166,7 +178,7 @@ class StandbyCopies:
     async def _accept(self, copy: _Copy) -> int:
         request = copy.request
         if request.cleanup_version != self.cleanup_version(request.owner):
-            # A worker that has finished a purge must read nothing from one that has not heard of it.
+            # A worker that has finished a purge must read nothing from one that has not begun it.
             raise BusyPeerError("the two workers have not applied the same purges", remedy="ask again")
 
         # The windows that are here already stay too, because those that replace them have yet to arrive.
@@ -199,9 +211,9 @@ class StandbyCopies:
             return False
         used_bytes = self._used_bytes + self._size(each for each in objects if each not in self._users)
         if earlier is None:
-            return len(self._copies) < _MAX_COPIES and used_bytes <= _NEW_COPY_SHARE * self._ram_bytes
+            return len(self._copies) < _MAX_COPIES and used_bytes <= _MAX_RAM_SHARE_FOR_NEW_COPY * self._ram_bytes
         used_bytes -= self._size(each for each in earlier.objects if each not in objects and self._users[each] == 1)
-        return used_bytes <= _RAM_SHARE * self._ram_bytes
+        return used_bytes <= _MAX_RAM_SHARE * self._ram_bytes
 
     def _size(self, objects: Iterable[ObjectId]) -> int:
         return sum(self._object_bytes[group] for _, _, _, group in objects)
@@ -226,6 +238,12 @@ class StandbyCopies:
         del self._copies[copy.request.conversation]
         self._set_objects(copy, set())
 
+    def warn(self, event: str, **fields: str) -> None:
+        """Log why a copy is not made, at most once a minute. The cause usually lasts, and every request meets it."""
+        if time.monotonic() >= self._warned_at + _WARNING_INTERVAL_S:
+            self._warned_at = time.monotonic()
+            log.warning(event, exc_info=None, **fields)
+
     def begin_drain(self) -> None:
         """Refuse all further requests, so that their primaries find other standbys."""
         self._accepts_copies = False
@@ -247,7 +265,8 @@ class StandbyCopies:
         try:
             async with asyncio.TaskGroup() as tasks:
                 for _ in range(BACKGROUND_STREAMS):
-                    tasks.create_task(self._read_loop(), name="standby reads")
+                    tasks.create_task(self._read_loop(uses_s3=False), name="standby reads")
+                tasks.create_task(self._read_loop(uses_s3=True), name="standby reads from S3")
                 while self._accepts_copies or self._copies:
                     await asyncio.sleep(_EXPIRY_INTERVAL_S)
                     self.expire(time.monotonic())
@@ -259,9 +278,9 @@ class StandbyCopies:
         for copy in [copy for copy in self._copies.values() if copy.expires_at <= now]:
             self._drop(copy)
 
-    async def _read_loop(self) -> None:
+    async def _read_loop(self, *, uses_s3: bool) -> None:
         while True:
-            copy = next((copy for copy in self._copies.values() if copy.unread), None)
+            copy = next((copy for copy in self._copies.values() if copy.unread and copy.needs_s3 == uses_s3), None)
             if copy is None:
                 self._has_unread.clear()
                 await self._has_unread.wait()
@@ -270,34 +289,49 @@ class StandbyCopies:
             else:
                 # The copy goes to the back, so that one new chunk does not wait for another copy's whole prompt.
                 self._copies[copy.request.conversation] = self._copies.pop(copy.request.conversation)
-                await self._read_next(copy)
+                await self._read_next(copy, uses_s3=uses_s3)
 
-    async def _read_next(self, copy: _Copy) -> None:
-        object_id, index = copy.unread.popleft()
+    async def _read_next(self, copy: _Copy, *, uses_s3: bool) -> None:
+        unread = copy.unread  # A new request replaces it.
+        object_id, index = unread.popleft()
         if object_id in self._reading or self._tiers.local.ram.pin(*object_id):  # Another copy may share it.
             return
+        request = self._object_request(copy, object_id, index)
         transfer = Transfer(background=True)
         self._reading[object_id] = transfer
         try:
-            has_arrived = await self._read(copy, self._object_request(copy, object_id, index), transfer)
+            if await self._read(request, transfer):
+                copy.failed_reads = 0
+                if uses_s3:
+                    copy.needs_s3 = False
+            elif uses_s3:
+                await self._read_from_s3(copy, request, transfer)
+                copy.failed_reads = 0
+            else:
+                copy.needs_s3 = True
+                unread.appendleft((object_id, index))
+        except (TierError, ObjectError, CatalogError) as error:
+            copy.failed_reads += 1
+            if copy.failed_reads >= _MAX_FAILED_READS or isinstance(error, CatalogError):
+                copy.unread.clear()
+                self.warn("cannot read a standby copy", primary=copy.request.primary, error=str(error))
         finally:
             del self._reading[object_id]
+            self._has_unread.set()  # The copy may now belong to another reader.
 
-        copy.failed_reads = 0 if has_arrived else copy.failed_reads + 1
-        if copy.failed_reads >= _MAX_FAILED_READS:
-            copy.unread.clear()
+    async def _read_from_s3(self, copy: _Copy, request: ObjectRequest, transfer: Transfer) -> None:
+        """Read an object that the primary lacks. One lookup in the catalog covers the whole copy."""
+        if time.monotonic() >= copy.looked_up_at + _LOOKUP_INTERVAL_S:
+            owner = copy.request.owner
+            copy.s3_content_ids = await self._catalog.content_ids(
+                self._fingerprint, owner, copy.request.root, copy.tokens
+            )
+            copy.looked_up_at = time.monotonic()
+        content_id = copy.s3_content_ids.get((request.metadata.hash, request.metadata.group), "")
+        if not await self._read(replace(request, holders=(), s3_content_id=content_id), transfer):
+            raise MissingObjectError("neither the primary's RAM or SSD nor S3 has an object")
 
-    async def _read(self, copy: _Copy, request: ObjectRequest, transfer: Transfer) -> bool:
-        """Read an object from the primary or this worker's SSD, or from S3 if both lack it. Return the success."""
-        try:
-            if await self._read_from_first_holder(request, transfer):
-                return True
-            content_id = await self._s3_content_id(copy, request.metadata)
-            return await self._read_from_first_holder(replace(request, holders=(), s3_content_id=content_id), transfer)
-        except (TierError, ObjectError, CatalogError):
-            return False
-
-    async def _read_from_first_holder(self, request: ObjectRequest, transfer: Transfer) -> bool:
+    async def _read(self, request: ObjectRequest, transfer: Transfer) -> bool:
         """Read an object and pin it. Return False if no source has it, and raise the error of a source that fails."""
         ram = self._tiers.local.ram
         timeout_s = self._restore_reads.timeout_s(request.size)
@@ -320,17 +354,6 @@ class StandbyCopies:
                     ram.pin(*request.id)
             return True
         return False
-
-    async def _s3_content_id(self, copy: _Copy, metadata: ObjectMetadata) -> str:
-        """Return the content id of an object in S3, or an empty string. One lookup covers the whole copy."""
-        async with self._lookup_lock:
-            if time.monotonic() >= copy.looked_up_at + _LOOKUP_INTERVAL_S:
-                copy.looked_up_at = time.monotonic()
-                request = copy.request
-                copy.s3_content_ids = await self._catalog.content_ids(
-                    self._fingerprint, request.owner, request.root, copy.tokens
-                )
-        return copy.s3_content_ids.get((metadata.hash, metadata.group), "")
 
     def _object_request(self, copy: _Copy, object_id: ObjectId, index: int) -> ObjectRequest:
         fingerprint, owner, chunk_hash, group = object_id

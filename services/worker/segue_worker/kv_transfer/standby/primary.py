@@ -12,7 +12,6 @@ from typing import NamedTuple
 from segue.continuation.layout import Layout
 from segue.contracts.v1 import standby_pb2
 from segue.protocol.messages import AssignmentId, GenerationRequest
-from segue.service.logs import get_logger
 from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.base import StandbyTokens
 from segue_worker.kv_transfer.settings import StorageSettings
@@ -21,8 +20,6 @@ from segue_worker.kv_transfer.standby.copies import StandbyCopies
 from segue_worker.kv_transfer.tiers.errors import TierError, TierFullError, TierTimeoutError
 from segue_worker.kv_transfer.tiers.peer.directory import ListedPeer
 from segue_worker.kv_transfer.tiers.tier_set import TierSet
-
-log = get_logger(__name__)
 
 _ROUND_S = 1.0
 _TIMEOUT_S = 2.0
@@ -37,7 +34,7 @@ class _Due(NamedTuple):
 
 
 class Primary:
-    """The `Standby` for real tiers. It does nothing if `standby_min_tokens` is 0. Use it on the event loop.
+    """The `StandbyReplication` for real tiers. It does nothing if `standby_min_tokens` is 0. Use it on the event loop.
 
     Args:
         settings: The worker's id and place, and the length from which conversations are copied.
@@ -121,7 +118,7 @@ class Primary:
             try:
                 await self._ask(standby, conversation, cleanup_version)
             except TierError as error:
-                log.debug("a standby has not accepted a copy", standby=standby.worker, error=str(error))
+                self._copies.warn("a standby has not accepted a copy", standby=standby.worker, error=str(error))
                 if isinstance(error, TierFullError) and conversation.standby == standby:
                     conversation.leave_standby(time.monotonic())
                 if isinstance(error, TierTimeoutError):
@@ -129,19 +126,19 @@ class Primary:
         self._being_asked.remove(standby)
 
     async def _ask(self, standby: ListedPeer, conversation: Conversation, cleanup_version: str) -> None:
-        extent = conversation.extent
+        spec = conversation.spec
         request = standby_pb2.StandbyRequest(
             conversation=conversation.id,
             primary=self._settings.worker_id,
             fingerprint=self._fingerprint,
             owner=conversation.owner,
             root=conversation.root,
-            tokens=conversation.tokens()[: extent.chunks * self._chunk_tokens].data,
-            stored_chunks=extent.stored_chunks,
-            window_boundaries=extent.window_boundaries,
+            tokens=conversation.tokens()[: spec.chunks * self._chunk_tokens].data,
+            stored_chunks=spec.stored_chunks,
+            window_boundaries=spec.window_boundaries,
             cleanup_version=cleanup_version,
         )
         send = partial(self._tiers.peers.client.request_copy, standby.source, request.SerializeToString(), _TIMEOUT_S)
         copied_chunks = await asyncio.get_running_loop().run_in_executor(self._executor, send)
         if conversation.standby == standby:
-            conversation.note_accepted(extent, copied_chunks, time.monotonic())
+            conversation.note_accepted(spec, copied_chunks, time.monotonic())

@@ -19,7 +19,7 @@ from segue_worker.kv_transfer.standby.conversations import (
     UNANSWERED_S,
     Conversation,
     Conversations,
-    Extent,
+    CopySpec,
 )
 from segue_worker.kv_transfer.tiers.peer.directory import ListedPeer
 from tests.services.worker.kv_transfer.support.fake_engine import LAYOUT, Model, random_tokens
@@ -63,7 +63,7 @@ class Primary:
         """Answer every due request with a complete copy."""
         due = self.due(after_s)
         for conversation in due:
-            conversation.note_accepted(conversation.extent, conversation.extent.stored_chunks, self.now)
+            conversation.note_accepted(conversation.spec, conversation.spec.stored_chunks, self.now)
         return due
 
 
@@ -97,12 +97,12 @@ def test_a_copy_that_makes_no_progress_is_asked_for_only_at_renewals():
     primary.admit()
     for copied_chunks in (0, 3, 3):
         (conversation,) = primary.due(after_s=1)
-        conversation.note_accepted(conversation.extent, copied_chunks, primary.now)
+        conversation.note_accepted(conversation.spec, copied_chunks, primary.now)
     assert primary.due(after_s=RENEW_S - 1) == []
     assert primary.due(after_s=1) == [conversation]
 
 
-@pytest.mark.parametrize("rewritten_tokens", [0, 20])
+@pytest.mark.parametrize("rewritten_tokens", [0, 5])
 def test_the_next_turn_replaces_the_copy_on_the_same_standby(rewritten_tokens):
     primary = Primary()
     assignment = primary.admit()
@@ -182,8 +182,32 @@ def test_a_full_fleet_is_asked_slowly():
         for conversation in primary.due(after_s=1):
             conversation.leave_standby(primary.now)
             requests += 1
-    assert 600 / RENEW_S <= requests <= 600 / 3
-    assert len(conversation.avoid_until) <= AVOID_S
+    assert 600 / RENEW_S <= requests <= 600 / 4
+    primary.peers = [A]
+    primary.due(after_s=RENEW_S)
+    assert not conversation.left_at
+
+
+def test_full_workers_in_the_zone_do_not_hide_a_free_one_elsewhere():
+    free = peer("free", zone="there")
+    primary = Primary([free, *(peer(f"full-{number}") for number in range(10))])
+    primary.admit()
+    for _ in range(60):
+        for conversation in primary.due(after_s=1):
+            if conversation.standby == free:
+                conversation.note_accepted(conversation.spec, copied_chunks=0, now=primary.now)
+            else:
+                conversation.leave_standby(primary.now)
+    assert conversation.standby == free
+
+
+def test_successive_questions_on_one_document_keep_their_own_copies():
+    primary = Primary()
+    for seed in range(6):
+        assignment = primary.admit(PROMPT + random_tokens(25, seed))
+        primary.accept_all()
+        primary.conversations.end_turn(assignment, primary.now)
+    assert Counter(each.standby for each in primary.due(after_s=RENEW_S)) == {A: 2, B: 2, C: 2}
 
 
 def test_only_captured_chunks_and_stored_states_are_offered():
@@ -196,9 +220,12 @@ def test_only_captured_chunks_and_stored_states_are_offered():
     primary.is_stored = lambda object_id: object_id[2:] in stored
 
     assignment = primary.admit(tokens[:2_100])
-    assert primary.due()[0].extent == Extent(chunks=8, stored_chunks=5, window_boundaries=(0, 0))
+    assert primary.due()[0].spec == CopySpec(chunks=8, stored_chunks=5, window_boundaries=(0, 0))
 
     primary.conversations.add_output(assignment, tokens[2_100:])
     stored |= {(chunk_hash, full.name) for chunk_hash in hashes}
     stored |= {(hashes[boundary - 1], state.name) for boundary in (4, 8, 12)}
-    assert primary.due()[0].extent == Extent(chunks=13, stored_chunks=13, window_boundaries=(12, 8))
+    assert primary.due()[0].spec == CopySpec(chunks=13, stored_chunks=13, window_boundaries=(12, 8))
+
+    stored.clear()  # A new standby can still get the chunks and their states from S3.
+    assert primary.due()[0].spec == CopySpec(chunks=13, stored_chunks=13, window_boundaries=(12, 8))

@@ -199,6 +199,25 @@ async def test_a_new_standby_gets_from_s3_what_the_primary_has_evicted(start, mo
     assert second.store.counts.transfers["read"] == 3
 
 
+async def test_a_copy_that_waits_for_s3_delays_no_other(start):
+    source = await start("primary")
+    admit(source)
+    await source.wait_idle()
+    first = await start("first")
+    await until_copied(source)
+    source.storage.tiers.local.remove(lambda key: True)
+
+    second = await start("second")
+    other_prompt = random_tokens(len(PROMPT), seed=1)
+    with stalled(second.store, "read_into") as is_reading:
+        first.storage.standby.begin_drain()
+        await until(is_reading.is_set)
+        admit(source, other_prompt)
+        await until(lambda: len(held(second, other_prompt)) == CHUNKS)
+        assert not held(second)
+    await until_copied(source, 2 * CHUNKS)  # The windows have come from S3 too.
+
+
 async def test_when_ram_is_short_some_conversations_go_without_and_nothing_is_copied_twice(start):
     dense = Model(DENSE)
     group = DENSE.groups[0].name
@@ -295,6 +314,7 @@ async def test_malformed_requests_are_refused(start):
         {"tokens": bytes(3)},
         {"stored_chunks": 2},
         {"window_boundaries": [2]},
+        {"window_boundaries": [1, 1, 1]},
     ]
     for body in [b"\xff", *(StandbyRequest(**valid | fault).SerializeToString() for fault in faults)]:
         with pytest.raises(ServerFailedError):

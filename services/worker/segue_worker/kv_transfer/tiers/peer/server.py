@@ -83,6 +83,7 @@ class PeerServer:
         self._wait_s = wait_s
         self._disk_timeout_s = disk_timeout_s
         self._background_streams = 0
+        self._background_waiting = 0
         self._last_stream_ended_at = -math.inf
         self._lock = threading.Condition()  # Guards the counts, and is notified when a stream ends.
         self._disk = DaemonExecutor(_DISK_THREADS, "peer-disk")
@@ -176,7 +177,11 @@ class PeerServer:
             return not (self.counts.streams or self.waiting) and self._background_streams < BACKGROUND_STREAMS
 
         with self._lock:
-            if not self._lock.wait_for(may_start, self._wait_s):
+            self._background_waiting += 1
+            may_wait = self._background_waiting <= self._max_streams
+            has_slot = self._lock.wait_for(may_start, self._wait_s if may_wait else 0)
+            self._background_waiting -= 1
+            if not has_slot:
                 raise BusyPeerError("this worker is serving restores or other standby copies", remedy="ask again")
             self._background_streams += 1
         try:
