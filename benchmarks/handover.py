@@ -9,13 +9,18 @@ Each run starts a fresh cluster at a GPU's simulated speed (`support/gpu_speed`)
     recompute  kill -9, in a cluster that stores no KV cache
 
 A scenario's name is one of these, after the way in which it differs from two workers with the 8B shape on the fast
-network: `slow`, `hybrid`, `mla`, `four` (workers) or `backlog` (the fault directly follows the prefills). In `agents`,
-each worker has four agents with 65,000 tokens on the hybrid shape, and the drain has 90 s. `vllm-drain` runs real vLLM
-on the CPU, with a 135M model and one stream of 1,500 tokens.
+network: `slow`, `hybrid`, `mla`, `four` (workers), `one` (stream of 100,000 tokens on each worker) or `backlog` (the
+fault directly follows the prefills). In `agents`, each worker has four agents with 65,000 tokens on the hybrid shape,
+and the drain has 90 s. `vllm-drain` runs real vLLM on the CPU, with a 135M model and one stream of 1,500 tokens.
 
-A gap is given as a multiple of the stream's median gap before the fault. Recomputed tokens are the tokens that the
-survivors' engines prefill after the fault, as a percentage of the lost worker's prompts. The report keeps the earlier
-results of the scenarios that a call does not run, if they are from the same commit.
+With `standby`, the workers keep standby copies, and the fault comes after every stream has a whole one. Such a run
+fails unless the survivors restore from their own RAM. Its `copy_s` is the time that the prompts' copies took, from the
+start of their prefills, which cost only CPU time.
+
+A gap is given as a multiple of the stream's median gap before the fault. The stalled time is the sum of all streams'
+gaps above 0.2 s. Recomputed tokens are the tokens that the survivors' engines prefill after the fault, as a percentage
+of the lost worker's prompts. The report keeps the earlier results of the scenarios that a call does not run, if they
+are from the same commit.
 
 The scenarios of the README's chart also record their tokens over time. Once the report has all of them, the benchmark
 draws `reports/handover.png` from it.
@@ -37,6 +42,7 @@ import httpx2
 
 from benchmarks.support.drain_chart import CHART_SCENARIOS, draw_drain_chart
 from benchmarks.support.gpu_speed.cluster import TOKEN_IDS, gpu_speed_spec, run_disposable_cluster
+from benchmarks.support.gpu_speed.hardware import STANDBY_MIN_TOKENS
 from benchmarks.support.losses import AgentsRun, Fault, Run, Scenario, StreamsRun
 from benchmarks.support.report import earlier_systems, format_spread, progress, save_report, spread
 from benchmarks.support.servers import log_file
@@ -49,6 +55,7 @@ DRAIN = Scenario(Fault.DRAIN)
 KILL = Scenario(Fault.KILL)
 SILENCE = Scenario(Fault.SILENCE)
 RECOMPUTE = Scenario(Fault.KILL, restores=False)
+ONE_KILL = Scenario(Fault.KILL, prompts=(100_000,))
 AGENTS = Scenario(Fault.DRAIN, shape="hybrid", prompts=(65_000,) * 4, agents=True, grace_s=90)
 HYBRID_PROMPTS = (30_000, 45_000, 100_000)  # A survivor must have the capacity for twice these.
 
@@ -71,6 +78,13 @@ SCENARIOS = {
     "four-recompute": replace(RECOMPUTE, workers=4),
     "backlog-drain": replace(DRAIN, backlog=True),
     "backlog-kill": replace(KILL, backlog=True),
+    "one-kill": ONE_KILL,
+    "standby-drain": replace(DRAIN, standby=True),
+    "standby-kill": replace(KILL, standby=True),
+    "standby-silence": replace(SILENCE, standby=True),
+    "standby-slow-kill": replace(KILL, standby=True, network="slow"),
+    "standby-four-kill": replace(KILL, standby=True, workers=4),
+    "standby-one-kill": replace(ONE_KILL, standby=True),
     "agents": AGENTS,
     "slow-agents": replace(AGENTS, network="slow"),
     "vllm-drain": Scenario(Fault.DRAIN, shape=None, prompts=(1_500,)),
@@ -85,8 +99,22 @@ REFERENCES = {
     "mla-kill": "mla-recompute",
     "four-kill": "four-recompute",
     "backlog-kill": "recompute",
+    "standby-kill": "kill",
+    "standby-silence": "silence",
+    "standby-slow-kill": "slow-kill",
+    "standby-four-kill": "four-kill",
+    "standby-one-kill": "one-kill",
 }
 """For each of these scenarios, the table compares its longest gap with that of the other scenario."""
+
+# For each heading, the figure and its decimal places.
+_COLUMNS = {
+    "Moved streams' longest gap": ("moved_gap", 1),
+    "The same, s": ("moved_gap_s", 2),
+    "Stalled, s": ("stalled_s", 1),
+    "Others' longest gap": ("other_gap", 1),
+    "Recomputed, %": ("recomputed_percent", 1),
+}
 
 _STATE_FOLDER = "/dev/shm"  # A disk would add its own delays to the assumed ones.
 _VLLM_SETTINGS = {"kv_cache_bytes": "224MiB", "ram_bytes": "400MiB", "max_context": "4096", "threads": "1"}
@@ -107,6 +135,8 @@ async def start_run(name: str, number: int, http: httpx2.AsyncClient, stack: Asy
     state = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="segue-bench-", dir=_STATE_FOLDER)))
     sink = stack.enter_context(log_file(f"handover-{name}-{number}"))
     settings = {"shutdown_grace_s": str(scenario.grace_s)}
+    if scenario.standby:
+        settings["standby_min_tokens"] = str(STANDBY_MIN_TOKENS)
     if scenario.shape is None:
         settings |= vllm_settings() | _VLLM_SETTINGS
         spec = ClusterSpec(state, (DEMO_MODEL,), device="cpu", engine="vllm", worker_settings=settings, restart=False)
@@ -182,11 +212,11 @@ def table(results: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
             return f"{cell(name, 'moved_gap_s', 2, results[reference]['moved_gap_s']['median'])} of `{reference}`"
         return f"{cell(name, 'turn_ratio', 2)} of a turn before" if SCENARIOS[name].agents else ""
 
-    yield "| Scenario | Moved streams' longest gap | The same, s | Others' longest gap | Recomputed, % | Ratio |"
-    yield "|---" * 6 + "|"
+    yield f"| Scenario | {' | '.join(_COLUMNS)} | Ratio |"
+    yield "|---" * (len(_COLUMNS) + 2) + "|"
     for name in filter(results.__contains__, SCENARIOS):
-        gaps = (cell(name, "moved_gap", 1), cell(name, "moved_gap_s", 2), cell(name, "other_gap", 1))
-        yield f"| `{name}` | {' | '.join(gaps)} | {cell(name, 'recomputed_percent', 1)} | {ratio(name)} |"
+        cells = [cell(name, figure, digits) for figure, digits in _COLUMNS.values()]
+        yield f"| `{name}` | {' | '.join(cells)} | {ratio(name)} |"
 
 
 def main() -> None:

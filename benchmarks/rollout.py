@@ -1,22 +1,32 @@
-"""Drain and replace the workers of a busy fleet, and measure what users wait for. **No figure is measured on a GPU.**
+"""Drain, kill and replace the workers of a busy fleet, and measure users' waits. **No figure is measured on a GPU.**
 
-Two real routers and two real workers run in logical time (`support/busy_fleet`). A case is WORKLOAD/FAULT:
+Two real routers and two or three real workers run in logical time (`support/busy_fleet`). A case is WORKLOAD/FAULT:
 
-    chat      136 users of the 8B shape, whose first prompts have about 2,000 tokens
-    agents    40 agents on the MLA shape, whose first prompts have about 20,000 tokens
+    chat         136 users of the 8B shape on two workers, whose first prompts have about 2,000 tokens
+    agents       40 agents on the MLA shape on two workers, whose first prompts have about 20,000 tokens
+    66gib        60 such agents on three workers, whose RAM tiers have the chart's size for one GPU
+    16gib        The same with too little RAM
 
-    none      Nothing happens.
-    drain     One worker drains within 25 s, and is not replaced.
-    rollout   Each worker drains once its replacement is ready. The replacements come 30 s apart.
-    upgrade   The same with a new fingerprint, as for a new vLLM, so the new workers cannot use the old KV cache.
-    no-spare  Each replacement is ready 30 s after the old worker has exited.
+With the suffix `-standby`, the last two keep standby copies.
+
+    none         Nothing happens.
+    drain        One worker drains within 25 s, and is not replaced.
+    crash        One worker is killed. It leaves the endpoint map after 10 s, and its replacement is ready after 30 s.
+    two-crashes  A minute later, the same happens to the second worker, which has taken some of the streams over.
+    rollout      Each worker drains once its replacement is ready. The replacements come 30 s apart.
+    upgrade      The same with a new fingerprint, as for a new vLLM, so the new workers cannot use the old KV cache.
+    no-spare     Each replacement is ready 30 s after the old worker has exited.
 
 The last three have a grace period of 300 s, or of 25 s with the suffix `-25s`.
 
-Users send requests for 50 s from the start of the fault, or until its end if that is later. All answers then finish.
-An answer's stall is its longest gap between two tokens. An interruption is a gap in which the answer moved or was
-preempted. Users retry after a 429, and that wait counts towards the TTFT and the answer's time. Any other error, or a
-wrong token, fails the benchmark.
+Users send requests for 50 s from the start of the fault (120 s on three workers), or until its end if that is later.
+All answers then finish. An answer's stall is its longest gap between two tokens, and the stalled time is the sum of all
+answers' gaps above 0.2 s. An interruption is a gap in which the answer moved or was preempted. Users retry after a 429,
+and that wait counts towards the TTFT and the answer's time. Any other error, or a wrong token, fails the benchmark.
+
+A second table compares the cases on three workers. "With a copy" is the share of the eligible running tokens that have
+a standby copy. Many more copied bytes than new KV cache would mean that copies are made again and again. A third table
+has the minute after each crash, with the share just before it. Its interruptions are those of the killed worker.
 
 The report keeps the earlier results of the cases that a call does not run, if they have the same commit and seeds.
 """
@@ -29,7 +39,7 @@ import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from benchmarks.support.busy_fleet.cases import FAULTS, WORKLOADS, Workload
 from benchmarks.support.report import earlier_systems, format_spread, print_table, progress, save_report, spread
@@ -46,6 +56,7 @@ DEFAULT_CASES = [
     "agents/upgrade-25s",
     "agents/no-spare-25s",
 ]
+STANDBY_WORKLOADS = ("66gib", "66gib-standby", "16gib", "16gib-standby")
 
 # For each heading, the figure and its decimal places.
 _COLUMNS = {
@@ -59,6 +70,25 @@ _COLUMNS = {
     "Tokens/s": ("tokens_per_s", 0),
     "Duration, s": ("fault_s", 0),
 }
+_STANDBY_COLUMNS = {
+    "Mean answer, s": ("mean_answer_s", 1),
+    "For each token, ms": ("answer_ms_per_token", 1),
+    "Stalled, s": ("stalled_s", 0),
+    "With a copy, %": ("copied_percent", 0),
+    "Copied, GB": ("copied_gb", 0),
+    "New KV cache, GB": ("new_kv_cache_gb", 0),
+}
+_CRASH_COLUMNS = {
+    "With a copy, %": ("copied_percent", 0),
+    "Interruptions": ("interrupted_answers", 0),
+    "Their mean, s": ("mean_interruption_s", 1),
+    "Longest stall, s": ("longest_stall_s", 1),
+    "Stalled, s": ("stalled_s", 0),
+    "Mean TTFT, s": ("mean_ttft_s", 1),
+}
+
+Spreads = Mapping[str, Mapping[str, float]]
+"""The median and the range of each figure of one case."""
 
 
 def measure(workload: Workload, seed: int, faults: Sequence[str]) -> dict[str, dict[str, float]]:
@@ -70,6 +100,28 @@ def measure(workload: Workload, seed: int, faults: Sequence[str]) -> dict[str, d
         env={**os.environ, "PYTHONHASHSEED": "0"},
     )
     return {fault: json.loads(line) for fault, line in zip(faults, output.splitlines(), strict=True)}
+
+
+def print_tables(results: Mapping[str, Spreads]) -> None:
+    """Print a table of all cases, one that compares them with and without standby copies, and one of the crashes."""
+
+    def cells(case: str, columns: Mapping[str, tuple[str, int]], prefix: str = "") -> list[str]:
+        return [format_spread(results[case][prefix + figure], digits) for figure, digits in columns.values()]
+
+    rows = []
+    standby_rows = []
+    crash_rows = []
+    for case in filter(results.__contains__, CASES):
+        rows.append([f"`{case}`", *cells(case, _COLUMNS)])
+        if case.partition("/")[0] in STANDBY_WORKLOADS:
+            standby_rows.append([f"`{case}`", *cells(case, _STANDBY_COLUMNS)])
+        crashes = [number for number in ("1", "2") if f"crash_{number}_stalled_s" in results[case]]
+        crash_rows += [[f"`{case}`", number, *cells(case, _CRASH_COLUMNS, f"crash_{number}_")] for number in crashes]
+    print_table(["Case", *_COLUMNS], rows)
+    if standby_rows:
+        print_table(["Case", *_STANDBY_COLUMNS], standby_rows)
+    if crash_rows:
+        print_table(["Case", "Crash", *_CRASH_COLUMNS], crash_rows)
 
 
 def main() -> None:
@@ -99,12 +151,7 @@ def main() -> None:
             results[f"{name}/{fault}"] = {key: spread(run[fault][key] for run in runs) for key in runs[0][fault]}
         save_report("rollout", {"settings": settings, "cases": results})
 
-    rows = []
-    for case in CASES:
-        if case in results:
-            cells = [format_spread(results[case][figure], digits) for figure, digits in _COLUMNS.values()]
-            rows.append([f"`{case}`", *cells])
-    print_table(["Case", *_COLUMNS], rows)
+    print_tables(results)
 
 
 if __name__ == "__main__":

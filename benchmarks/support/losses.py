@@ -24,12 +24,14 @@ import httpx2
 
 from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.gpu_speed.cluster import end_preparation, prefill_on, read_counts
+from benchmarks.support.gpu_speed.hardware import SCALED_TOKEN_BYTES
 from benchmarks.support.servers import signal_trees
-from benchmarks.support.streams import Client, Stream
+from benchmarks.support.streams import Client, Stream, stalled_s
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue_cli.demo.admin_client import AdminClient, describe
 from segue_cli.embedded.cluster import Cluster, WorkerHandle
 from segue_cli.embedded.polling import poll
+from segue_worker.kv_transfer.standby.conversations import BETWEEN_TURNS_S
 
 TOKENS_BEFORE = 40
 """Each stream delivers this many tokens before the fault, which give its normal token time."""
@@ -37,6 +39,8 @@ TOKENS_AFTER = 30
 """A stream has moved once it has delivered this many tokens since the lost worker could last send any."""
 MIN_STEADINESS = 0.5
 """The least ratio of a stream's median to its mean token time before the fault. A busy machine delivers bursts."""
+MIN_FROM_RAM_PERCENT = 99.0
+"""With standby copies, this share of the restored bytes must come from RAM. A copy may lack the newest chunk."""
 TURN_INPUT_TOKENS = 700
 TURN_OUTPUT_TOKENS = 216
 MAX_IDLE_S = 15.0
@@ -78,6 +82,7 @@ class Scenario:
         grace_s: The length of a drain.
         restores: Whether the workers store and restore KV cache.
         backlog: Whether the fault directly follows the prefills, without a wait for their uploads.
+        standby: Whether the workers keep standby copies, which are complete at the time of the fault.
         timeline: Whether to watch the streams for longer, and record their tokens over time.
     """
 
@@ -90,6 +95,7 @@ class Scenario:
     grace_s: float = 25.0
     restores: bool = True
     backlog: bool = False
+    standby: bool = False
     timeline: bool = False
 
 
@@ -133,6 +139,7 @@ class Run(ABC):
             Conversation(home, rng.choices(token_ids, k=length)) for length in scenario.prompts for home in homes
         ]
         self._clients: list[asyncio.Task[None]] = []
+        self._copy_s = 0.0
         self._fault_s = 0.0
         self._end_s = 0.0
         self.timeline: dict[str, Any] | None = None
@@ -140,9 +147,13 @@ class Run(ABC):
     async def prepare(self) -> None:
         """Do the work that takes much CPU time, and that would disturb another run's measurement."""
         if not self._scenario.backlog:
+            start_s = time.perf_counter()
             await self._prefill()
             if self._scenario.restores:
                 await self._wait_for_uploads()
+            if self._scenario.standby:
+                await self._wait_until_prompts_are_sent()
+                self._copy_s = time.perf_counter() - start_s
         end_preparation(self._cluster)
 
     async def measure(self) -> dict[str, float]:
@@ -153,6 +164,8 @@ class Run(ABC):
         worker_exit = asyncio.create_task(self._wait_for_exit())
         try:
             await self._wait_for_baseline()
+            if self._scenario.standby:
+                await self._wait_for_whole_copies()
             if self._scenario.timeline:
                 await asyncio.sleep(TIMELINE_BEFORE_S)
             pending = (await describe(self._lost.target)).checkpoints_pending
@@ -172,6 +185,10 @@ class Run(ABC):
             await asyncio.wait(tasks)
         counts.subtract(before)
         figures = self._figures(counts["prefilled_tokens"]) | _restored_shares(counts)
+        if self._scenario.standby:
+            if figures["from_ram_percent"] < MIN_FROM_RAM_PERCENT:
+                raise RuntimeError(f"too few bytes were restored from the standby copies: {figures}")
+            figures["copy_s"] = self._copy_s
         watched_s = self._end_s - self._fault_s
         return figures | {"pending_uploads": pending, "watched_s": watched_s, "cores": cpu_s / watched_s}
 
@@ -220,6 +237,34 @@ class Run(ABC):
                     await asyncio.wait_for(admin.wait_until_durable(conversation.tokens[:stored_tokens]), _LOOKUP_S)
                 except TimeoutError:
                     raise RuntimeError(f"{conversation.home.name} has dropped uploads; {_TOO_BUSY}") from None
+
+    async def _wait_until_prompts_are_sent(self) -> None:
+        """Wait until the workers have sent the prompts' bytes to their standbys.
+
+        Heartbeats count only the copies of running requests, and streams that ran for this long would be thousands of
+        tokens ahead of those in the other scenarios.
+        """
+        chunks = sum(len(conversation.tokens) // CHUNK_TOKENS for conversation in self._conversations)
+        workers = list(self._cluster.workers.values())
+        last_turn_s = time.perf_counter()
+        async for _ in poll("the standbys have read the prompts", _TIMEOUT_S, _DESCRIBE_INTERVAL_S):
+            if time.perf_counter() > last_turn_s + BETWEEN_TURNS_S / 3:
+                await self._prefill()  # Another turn keeps the conversations active, so that their copies continue.
+                last_turn_s = time.perf_counter()
+            counts = await read_counts(self._client.http, workers)
+            if counts["served_bytes"] >= chunks * CHUNK_TOKENS * SCALED_TOKEN_BYTES:
+                return
+
+    async def _wait_for_whole_copies(self) -> None:
+        """Wait until each worker reports copies of its running streams, apart from the newest chunk of each."""
+        max_uncopied_tokens = len(self._scenario.prompts) * CHUNK_TOKENS
+        for worker in (*self._survivors, self._lost):
+            async for _ in poll(f"the streams of {worker.name} have copies", _TIMEOUT_S, _DESCRIBE_INTERVAL_S):
+                self._check_clients()
+                heartbeat = (await describe(worker.target)).observation
+                copied_tokens = heartbeat.standby_copied_tokens
+                if copied_tokens and heartbeat.standby_eligible_tokens - copied_tokens <= max_uncopied_tokens:
+                    break
 
     def _cause_fault(self) -> None:
         fault = self._scenario.fault
@@ -338,6 +383,8 @@ class StreamsRun(Run):
             gap_s, _ = max(self._gaps(conversation))
             figures[f"{role}_gap_s"] = max(figures.get(f"{role}_gap_s", 0.0), gap_s)
             figures[f"{role}_gap"] = max(figures.get(f"{role}_gap", 0.0), gap_s / self._normal_s(conversation))
+        gaps_s = [gap_s for conversation in self._conversations for gap_s, _ in self._gaps(conversation)]
+        figures["stalled_s"] = stalled_s(gaps_s)
         return figures | {"token_ms": 1e3 * statistics.median(map(self._normal_s, self._conversations))}
 
     def _normal_s(self, conversation: Conversation) -> float:

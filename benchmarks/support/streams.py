@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import httpx2
 
 TIMEOUT_S = 900.0
+_MIN_STALL_S = 0.2
 
 
 @dataclass
@@ -43,6 +44,11 @@ class Stream:
 
 
 OnToken = Callable[[Stream], None]
+
+
+def stalled_s(gaps_s: Iterable[float]) -> float:
+    """Return the sum of the gaps between tokens that are longer than 0.2 s."""
+    return sum(gap_s for gap_s in gaps_s if gap_s > _MIN_STALL_S)
 
 
 @dataclass(frozen=True)

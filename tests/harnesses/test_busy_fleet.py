@@ -23,3 +23,23 @@ def test_a_drain_moves_answers_with_their_kv_cache_and_without_a_stall() -> None
     assert figures["restored_from_s3_gb"] > 0
     assert figures["cut_requests"] == 0
     assert figures["stalls_over_1_s"] == 0
+
+
+def test_a_crash_with_standby_copies_resumes_answers_from_ram() -> None:
+    # Each worker has one user, who is in the middle of its first answer when the first worker is killed.
+    workload = replace(
+        WORKLOADS["66gib-standby"],
+        users=3,
+        first_prompt=Lengths(median=10_000, sigma=0, limit=10_000),
+        answer=Lengths(median=1_200, sigma=0, limit=1_200),
+        mean_turns=1_000,
+        mean_pause_s=0.01,
+        min_duration_s=0,
+        idle_s=3,
+    )
+    figures = measure(workload, seed=1, faults=["crash"])["crash"]
+
+    assert figures["crash_1_copied_percent"] > 90
+    assert figures["crash_1_interrupted_answers"] == 1
+    assert figures["restored_from_ram_gb"] > 10 * figures["restored_from_s3_gb"]
+    assert figures["crash_1_mean_interruption_s"] < 0.3

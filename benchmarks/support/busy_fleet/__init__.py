@@ -7,7 +7,7 @@ The catalog, S3 and gRPC are in memory, there is no ingress, and Segue's own CPU
     logical_time  The clock, the event loop and the threads.
     process       A service's process, which can be killed.
     catalog       The catalog.
-    transfers     S3 and reads from peers.
+    transfers     S3 and requests to peers.
     engine        The engine, which reports its tokens in groups.
     cluster       Starts and stops routers and workers.
     users         Sends the requests and times the answers.

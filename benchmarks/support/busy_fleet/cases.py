@@ -6,9 +6,11 @@ import asyncio
 import math
 import random
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
+
+from benchmarks.support.gpu_speed.hardware import STANDBY_MIN_TOKENS
 
 if TYPE_CHECKING:
     from benchmarks.support.busy_fleet.cluster import Cluster
@@ -17,6 +19,8 @@ LONG_GRACE_S = 300.0
 SPOT_GRACE_S = 25.0
 WORKER_START_S = 30.0
 """The time until a new pod is ready. A real GPU worker takes minutes, which would cost much CPU time to simulate."""
+CRASH_INTERVAL_S = 60.0
+"""The time between two crashes, which is also the time for which each has its own figures."""
 
 _MIN_TOKENS = 16
 
@@ -44,6 +48,9 @@ class Workload:
         mean_turns: The mean length of a conversation.
         min_duration_s: From the start of the fault, users send requests for this long, or until the fault has ended.
         mean_pause_s: The mean time between an answer and the user's next request.
+        idle_s: The time between the prefill of the histories and the users' start, in which standby copies are made.
+        ram_gib: The size of each worker's RAM tier.
+        standby_min_tokens: The workers' setting. 0 turns standby copies off.
     """
 
     shape: str
@@ -56,7 +63,21 @@ class Workload:
     mean_pause_s: float = 5.0
     workers: int = 2
     routers: int = 2
+    idle_s: float = 0.0
+    ram_gib: int = 64
+    standby_min_tokens: int = 0
 
+
+_AGENTS = Workload(
+    shape="mla",
+    users=40,
+    first_prompt=Lengths(median=20_000, sigma=0.7, limit=100_000),
+    later_input=Lengths(median=700, sigma=1.0, limit=8_000),
+    answer=Lengths(median=400, sigma=0.9, limit=4_000),
+    mean_turns=12,
+)
+# The same load on each worker. With three, a conversation has two possible standbys, and still one after a crash.
+_AGENTS_ON_THREE = replace(_AGENTS, users=60, workers=3, min_duration_s=2 * CRASH_INTERVAL_S, idle_s=40.0)
 
 WORKLOADS = {
     "chat": Workload(
@@ -67,14 +88,11 @@ WORKLOADS = {
         answer=Lengths(median=500, sigma=0.9, limit=4_000),
         mean_turns=3,
     ),
-    "agents": Workload(
-        shape="mla",
-        users=40,
-        first_prompt=Lengths(median=20_000, sigma=0.7, limit=100_000),
-        later_input=Lengths(median=700, sigma=1.0, limit=8_000),
-        answer=Lengths(median=400, sigma=0.9, limit=4_000),
-        mean_turns=12,
-    ),
+    "agents": _AGENTS,
+    "66gib": replace(_AGENTS_ON_THREE, ram_gib=66),
+    "66gib-standby": replace(_AGENTS_ON_THREE, ram_gib=66, standby_min_tokens=STANDBY_MIN_TOKENS),
+    "16gib": replace(_AGENTS_ON_THREE, ram_gib=16),
+    "16gib-standby": replace(_AGENTS_ON_THREE, ram_gib=16, standby_min_tokens=STANDBY_MIN_TOKENS),
 }
 
 
@@ -85,6 +103,15 @@ async def no_fault(cluster: Cluster) -> None:
 async def drain_one(cluster: Cluster) -> None:
     """Give one worker a spot node's notice, and do not replace it."""
     await cluster.drain(cluster.workers[0], SPOT_GRACE_S)
+
+
+async def crash(cluster: Cluster, *, count: int) -> None:
+    """Kill the first `count` workers, `CRASH_INTERVAL_S` apart, and replace each."""
+    for index, node in enumerate(cluster.workers[:count]):
+        if index > 0:
+            await asyncio.sleep(CRASH_INTERVAL_S - WORKER_START_S)
+        await asyncio.gather(cluster.crash(node), asyncio.sleep(WORKER_START_S))
+        await cluster.start_worker()
 
 
 async def roll_out(cluster: Cluster, *, grace_s: float, new_fingerprint: bool = False) -> None:
@@ -111,6 +138,8 @@ async def roll_out_without_spare(cluster: Cluster, *, grace_s: float) -> None:
 FAULTS: dict[str, Callable[[Cluster], Awaitable[None]]] = {
     "none": no_fault,
     "drain": drain_one,
+    "crash": partial(crash, count=1),
+    "two-crashes": partial(crash, count=2),
     "rollout": partial(roll_out, grace_s=LONG_GRACE_S),
     "rollout-25s": partial(roll_out, grace_s=SPOT_GRACE_S),
     "upgrade": partial(roll_out, grace_s=LONG_GRACE_S, new_fingerprint=True),

@@ -19,10 +19,15 @@ _LEASE_MS = 10_000
 
 
 class Catalog(FakeCatalog):
-    """A catalog whose leases and chunks never expire."""
+    """A catalog whose chunks never expire, and whose leases do so only through `expire_lease`."""
 
     def __init__(self) -> None:
         super().__init__(Transport())
+
+    async def expire_lease(self, worker: str) -> None:
+        """Wait for a whole lease, and then remove a worker from the endpoint map."""
+        await asyncio.sleep(_LEASE_MS / 1e3)
+        await self.remove(worker)
 
     async def Register(self, request: pb.RegisterRequest, context: object) -> pb.RegisterResponse:
         for name in request.names:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager
 from dataclasses import dataclass
@@ -10,11 +11,14 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock, patch
 
+from pydantic import ByteSize
+
+from benchmarks.support.busy_fleet.cases import Workload
 from benchmarks.support.busy_fleet.catalog import Catalog, CatalogChannel
 from benchmarks.support.busy_fleet.engine import BufferingEngine
 from benchmarks.support.busy_fleet.process import Process, run_unless_killed
-from benchmarks.support.busy_fleet.transfers import NETWORK, Bucket, MemoryS3Client, read_from_peer
-from benchmarks.support.gpu_speed.hardware import Shape
+from benchmarks.support.busy_fleet.transfers import NETWORK, Bucket, MemoryS3Client, ask_peer, read_from_peer
+from benchmarks.support.gpu_speed.hardware import SHAPES
 from benchmarks.support.gpu_speed.network import Link
 from benchmarks.support.gpu_speed.scaling import scale_storage
 from segue.service.lifecycle import Service
@@ -24,9 +28,12 @@ from segue_router.settings import RouterSettings
 from segue_router.tunnel_pool.core.model import Endpoint
 from segue_router.workers.tunnels import ROUTER_KEY, WorkerTunnels
 from segue_worker import server
+from segue_worker.kv_transfer.base import StandbyTokens
 from segue_worker.kv_transfer.storage import Storage
 from segue_worker.kv_transfer.tiers.base import Transfer
+from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject
 from segue_worker.kv_transfer.tiers.peer.connections import Request
+from segue_worker.kv_transfer.tiers.verification import read_into_ram
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
 from tests.libs.tunnel.support.carriers import pair
@@ -41,7 +48,6 @@ _WORKER_SETTINGS: dict[str, Any] = {
     "max_num_batched_tokens": 8_192,
     "max_context": 131_072,
     "page_size": 64,
-    "ram_bytes": "64GiB",
 }
 
 
@@ -49,6 +55,7 @@ _WORKER_SETTINGS: dict[str, Any] = {
 class WorkerNode:
     """A worker with its process and its network."""
 
+    name: str
     address: str
     process: Process
     to_peers: Link
@@ -56,6 +63,15 @@ class WorkerNode:
     @property
     def worker(self) -> Worker:
         return next(resource for resource in self.process.resources if isinstance(resource, Worker))
+
+    @property
+    def storage(self) -> Storage:
+        return cast(Storage, self.worker.storage)
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the worker has started and is still alive."""
+        return self.process.is_alive and any(isinstance(resource, Worker) for resource in self.process.resources)
 
     def kv_cache_usage(self) -> float:
         """Return the share of the device's KV cache that running requests hold."""
@@ -70,18 +86,22 @@ class Cluster:
         workers: All workers in the order of their starts, including those that have exited.
         is_preparing: While this is True, steps and uploads take no time.
         cut_requests: The requests that workers have cancelled at the deadlines of their drains.
+        crashes: The name of each killed worker, and the time of its crash.
     """
 
-    def __init__(self, shape: Shape) -> None:
+    def __init__(self, workload: Workload) -> None:
         self.routers: list[Router] = []
         self.workers: list[WorkerNode] = []
         self.catalog = Catalog()
         self.is_preparing = True
         self.cut_requests = 0
-        self._shape = shape
+        self.crashes: dict[str, float] = {}
+        self._workload = workload
+        self._shape = SHAPES[workload.shape]
         self._bucket: Bucket = {}
+        self._copied_bytes = 0
 
-        scale_storage(shape)
+        scale_storage(self._shape)
         open_catalog_channel = Mock(return_value=CatalogChannel(self.catalog))
         replacements = {
             "asyncio.Handle._run": run_unless_killed,
@@ -90,9 +110,10 @@ class Cluster:
             "segue.service.version.check_server": AsyncMock(),
             "segue_router.server.open_catalog_channel": open_catalog_channel,
             "segue_router.workers.tunnels.WorkerTunnels._connect": lambda *args: self._open_tunnel(*args),
+            "segue_worker.kv_transfer.standby.copies.read_into_ram": self._read_for_copy,
             "segue_worker.kv_transfer.storage.PeerListener": lambda _, chunks, *args: Mock(chunks=chunks, port=_PORT),
             "segue_worker.kv_transfer.tiers.object_store.S3Client": self._open_s3_client,
-            "segue_worker.kv_transfer.tiers.peer.connections.PeerConnections.send": self._read_from_peer,
+            "segue_worker.kv_transfer.tiers.peer.connections.PeerConnections.send": self._send_to_peer,
             "segue_worker.server._start_cleaner": AsyncMock(),
             "segue_worker.server.check_advertised_address": AsyncMock(),
             "segue_worker.server.open_catalog_channel": open_catalog_channel,
@@ -109,13 +130,19 @@ class Cluster:
         """Start a worker with empty caches, and return once it has registered."""
         name = f"worker-{len(self.workers)}"
         address = f"{name}:{_PORT}"
-        settings = WorkerSettings(worker_id=name, advertise=address, **_WORKER_SETTINGS)
+        settings = WorkerSettings(
+            worker_id=name,
+            advertise=address,
+            ram_bytes=ByteSize(self._workload.ram_gib << 30),
+            standby_min_tokens=self._workload.standby_min_tokens,
+            **_WORKER_SETTINGS,
+        )
         engine = BufferingEngine(settings, self._shape, lambda: self.is_preparing)
         if new_fingerprint:
             engine.change_fingerprint()
         process = Process("worker")
         to_peers = Link(NETWORK.peer_bytes_per_s / self._shape.scale)
-        self.workers.append(WorkerNode(address, process, to_peers))
+        self.workers.append(WorkerNode(name, address, process, to_peers))
         await process.spawn(server.build(settings, cast(Service, process), engine), "start")
 
     async def drain(self, node: WorkerNode, grace_s: float) -> None:
@@ -130,10 +157,31 @@ class Cluster:
         await asyncio.sleep(_EXIT_S)
         node.process.kill()
 
+    async def crash(self, node: WorkerNode) -> None:
+        """Kill a worker as SIGKILL does, and return once it has left the endpoint map."""
+        self.crashes[node.name] = time.monotonic()
+        node.process.kill()
+        await self.catalog.expire_lease(node.name)
+
     def restored_gb(self, tier: str) -> float:
         """Return the KV cache that all workers have restored from a tier since their starts, at its full size."""
-        storages = [cast(Storage, node.worker.storage) for node in self.workers]
-        return sum(storage.counts.restore.bytes[tier] for storage in storages) * self._shape.scale / 1e9
+        return self._full_size_gb(sum(node.storage.counts.restore.bytes[tier] for node in self.workers))
+
+    def captured_gb(self) -> float:
+        """Return the new KV cache that all workers have copied from their devices since their starts."""
+        return self._full_size_gb(sum(node.storage.counts.checkpoint.captured_bytes for node in self.workers))
+
+    def copied_gb(self) -> float:
+        """Return what all workers have read for standby copies since their starts, from peers and from S3."""
+        return self._full_size_gb(self._copied_bytes)
+
+    def standby_tokens(self) -> StandbyTokens:
+        """Return the sum of the live workers' counts, as their heartbeats have them."""
+        counts = [node.storage.standby.running_tokens() for node in self.workers if node.is_serving]
+        return StandbyTokens(eligible=sum(each.eligible for each in counts), copied=sum(each.copied for each in counts))
+
+    def _full_size_gb(self, scaled_bytes: int) -> float:
+        return scaled_bytes * self._shape.scale / 1e9
 
     def _node_at(self, address: str) -> WorkerNode:
         return next(node for node in self.workers if node.address == address)
@@ -150,10 +198,24 @@ class Cluster:
             worker_end.cancel()
         yield router_end
 
-    def _read_from_peer(self, request: Request, timeout_s: float, transfer: Transfer) -> AbstractContextManager[Any]:
+    def _send_to_peer(self, request: Request, timeout_s: float, transfer: Transfer) -> AbstractContextManager[Any]:
         node = self._node_at(request.address)
-        blocks = cast(Storage, node.worker.storage).peer_server.stream(request.key, request.epoch)
+        storage = node.storage
+
+        def answer_copy_request() -> int:
+            assert request.body is not None
+            storage.peer_server.check_epoch(request.epoch)
+            return storage.standby_copies.handle(request.body)
+
+        if request.key is None:
+            return ask_peer(node.process, answer_copy_request)
+        blocks = storage.peer_server.stream(request.key, request.epoch, background=transfer.background)
         return read_from_peer(node.process, blocks, node.to_peers, transfer)
+
+    def _read_for_copy(self, *args: Any, **options: Any) -> BorrowedObject:
+        cached = read_into_ram(*args, **options)
+        self._copied_bytes += cached.size
+        return cached
 
     def _open_s3_client(self, config: object, **options: object) -> MemoryS3Client:
         return MemoryS3Client(self._bucket, self._shape.scale, lambda: self.is_preparing)

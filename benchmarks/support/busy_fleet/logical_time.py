@@ -70,6 +70,7 @@ class _WaiterLock:
     def __init__(self) -> None:
         self._locked = False
         self._waiter: greenlet | None = None
+        self._context = contextvars.copy_context()  # The waiter's, so that it wakes only if its own process is alive.
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if self._locked and blocking:
@@ -86,7 +87,7 @@ class _WaiterLock:
 
     def release(self) -> None:
         self._locked = False
-        LOOP.call_soon(self._resume)
+        LOOP.call_soon(self._resume, context=self._context)
 
     def _resume(self) -> None:
         if self._waiter is not None:

@@ -27,7 +27,7 @@ class Process:
 
     Attributes:
         resources: The context managers that the service has entered.
-        connections: For each open connection to this process, a function that breaks it.
+        connections: For each open connection of this process, a function that breaks it.
         stopped_callbacks: Kept after a kill, because Python would close the coroutines of tasks without a reference.
     """
 
@@ -54,6 +54,14 @@ class Process:
         task.add_done_callback(raise_failure)
         return task
 
+    def call(self, function: Callable[[], T]) -> T:
+        """Call a function on the current thread, as if that belonged to this process."""
+        token = _PROCESS.set(self)
+        try:
+            return function()
+        finally:
+            _PROCESS.reset(token)
+
     async def enter(self, manager: AbstractAsyncContextManager[T]) -> T:
         self.resources.append(manager)
         return await manager.__aenter__()
@@ -75,6 +83,11 @@ class Process:
 
     async def set_readiness(self, unready_reason: str | None) -> None:
         """Do nothing, because there are no probes."""
+
+
+def current_process() -> Process:
+    """Return the process to which the running task or thread belongs."""
+    return _PROCESS.get()
 
 
 def raise_failure(task: asyncio.Task[Any]) -> None:

@@ -1,4 +1,4 @@
-"""S3 and reads from peers, in memory. They take as long as full-size transfers on the fast network of `gpu_speed`."""
+"""S3 and requests to peers, in memory. They take as long as full-size transfers on the fast network of `gpu_speed`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import itertools
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from types import SimpleNamespace
 
-from benchmarks.support.busy_fleet.process import Process
+from benchmarks.support.busy_fleet.process import Process, current_process
 from benchmarks.support.gpu_speed.hardware import NETWORKS, S3_LATENCY_S
 from benchmarks.support.gpu_speed.network import Link, lone_read_s
 from segue_worker.kv_transfer.tiers.base import Transfer
@@ -71,6 +71,7 @@ def read_from_peer(
     peer: Process, blocks: Generator[Block, None, None], link: Link, transfer: Transfer
 ) -> Iterator[SimpleNamespace]:
     """Stand in for `PeerConnections.send`, with a response in which the process `peer` sends `blocks` over `link`."""
+    reader = current_process()
     broken = threading.Event()
 
     def wait(seconds: float) -> None:
@@ -81,6 +82,10 @@ def read_from_peer(
         if not peer.is_alive:
             raise UnreachableError("the peer has exited")
 
+    def free_peers_stream() -> None:
+        with suppress(ValueError):  # The generator is still waiting for a slot, and will never get one.
+            blocks.close()
+
     def read_into(buffer: memoryview) -> int:
         data = next(unread).data
         wait(link.reserve_s(data.nbytes))
@@ -88,6 +93,7 @@ def read_from_peer(
         return data.nbytes
 
     peer.connections.append(broken.set)
+    reader.connections.append(free_peers_stream)
     try:
         with transfer.on_cancel(broken.set), closing(blocks):
             wait(_ROUND_TRIP_S)
@@ -96,3 +102,14 @@ def read_from_peer(
             yield SimpleNamespace(size=first.object_size, content_id=first.content_id, read_into=read_into)
     finally:
         peer.connections.remove(broken.set)
+        reader.connections.remove(free_peers_stream)
+
+
+@contextmanager
+def ask_peer(peer: Process, answer: Callable[[], int]) -> Iterator[SimpleNamespace]:
+    """Stand in for `PeerConnections.send`, with a response that has the number that `answer` returns in `peer`."""
+    time.sleep(_ROUND_TRIP_S)
+    if not peer.is_alive:
+        raise UnreachableError("the peer has exited")
+    body = str(peer.call(answer)).encode()
+    yield SimpleNamespace(size=len(body), read_into=io.BytesIO(body).readinto)

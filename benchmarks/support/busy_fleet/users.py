@@ -80,13 +80,13 @@ class Answer:
         if self.tokens != list(islice(echo_tokens(self._request), self._request.max_new_tokens)):
             raise RuntimeError(f"request {self._request.request_id} got wrong tokens")
 
-    def longest_gap_s(self, since_s: float, *, only_between_attempts: bool = False) -> float:
-        """Return the longest gap between two tokens that ended after `since_s`."""
-        longest_s = 0.0
-        for earlier, later in pairwise(self.arrivals):
-            if later.at_s > since_s and (later.starts_attempt or not only_between_attempts):
-                longest_s = max(longest_s, later.at_s - earlier.at_s)
-        return longest_s
+    def gaps_s(self, since_s: float, until_s: float, *, only_between_attempts: bool = False) -> list[float]:
+        """Return the gaps between two tokens that ended in this period."""
+        return [
+            later.at_s - earlier.at_s
+            for earlier, later in pairwise(self.arrivals)
+            if since_s < later.at_s <= until_s and (later.starts_attempt or not only_between_attempts)
+        ]
 
     def deliver(self, delivery: Delivery) -> None:
         if isinstance(delivery, TokensDelivery):

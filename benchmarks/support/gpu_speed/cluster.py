@@ -121,13 +121,14 @@ async def prefill_on(cluster: Cluster, worker: WorkerHandle, prompt: Sequence[in
 
 
 async def read_counts(http: httpx2.AsyncClient, workers: Sequence[WorkerHandle]) -> Counter[str]:
-    """Return these workers' totals of `prefilled_tokens`, and of restored bytes under the name of each tier."""
+    """Return these workers' totals of `prefilled_tokens`, of `served_bytes`, and of restored bytes by tier name."""
     counts = Counter[str]()
     for worker in workers:
         text = (await http.get(worker.metrics_url)).raise_for_status().text
         families = {family.name: family for family in text_string_to_metric_families(text)}
         counts["prefilled_tokens"] += int(families["segue_worker_prefilled_tokens"].samples[0].value)
         restored = families.get("segue_worker_restore_bytes")
-        if restored:  # A worker without storage lacks it.
+        if restored:  # A worker without storage lacks these metrics.
             counts.update({sample.labels["tier"]: int(sample.value) for sample in restored.samples})
+            counts["served_bytes"] += int(families["segue_worker_peer_server_served_bytes"].samples[0].value)
     return counts

@@ -12,9 +12,12 @@ from segue_worker.kv_transfer.settings import TOKEN_ID_BYTES
 
 SCALED_LAYOUT = Layout.from_layers([LayerSpec(0, None, 1, 64, "bfloat16")])
 """The KV cache that is really stored, for every model."""
+SCALED_TOKEN_BYTES = SCALED_LAYOUT.bytes_per_token + TOKEN_ID_BYTES
+"""An object also holds its token ids."""
 
 CORES = 8
 RAM_TIER_BYTES = 128 << 30
+STANDBY_MIN_TOKENS = 8_192
 HOST_TO_DEVICE_BYTES_PER_S = 25e9
 S3_LATENCY_S = 0.03
 S3_CONNECTION_BYTES_PER_S = 80e6
@@ -48,8 +51,8 @@ class Shape:
 
     @property
     def scale(self) -> float:
-        """The number of bytes for which one stored byte stands. An object also holds its token ids."""
-        return self.token_bytes / (SCALED_LAYOUT.bytes_per_token + TOKEN_ID_BYTES)
+        """The number of bytes for which one stored byte stands."""
+        return self.token_bytes / SCALED_TOKEN_BYTES
 
     def prefill_s(self, positions: range) -> float:
         """Return the time that computing these positions of a prompt adds to a step."""

@@ -17,12 +17,15 @@ from benchmarks.support.gpu_speed.hardware import CORES, Shape
 from segue.continuation.layout import Layout
 from segue_worker import kv_transfer, read_cost
 from segue_worker.kv_transfer import settings as storage
+from segue_worker.kv_transfer.tiers.local import extents
 from segue_worker.read_cost import ReadCost
 from segue_worker.settings import WorkerSettings
 
 _NAMES_BYTES = re.compile(r"[A-Z_]*(BYTES|SIZES)[A-Z_]*")
 _NOT_SCALED = {
-    # This belongs to a format.
+    # These belong to formats.
+    "OWNER_BYTES",
+    "TOKEN_BYTES",
     "TOKEN_ID_BYTES",
     # These split a transfer into pieces. The scaled objects stay whole, which only saves CPU time.
     "BLOCK_BYTES",
@@ -30,6 +33,8 @@ _NOT_SCALED = {
     "PIECE_BYTES",
     "_READ_BLOCK_BYTES",
 }
+_RAM_ALIGNMENT = 16
+"""Replaces 4,096. That would pad a scaled object by 4 %, and host memory would run out before the RAM tier is full."""
 
 
 def scaled_constants() -> list[str]:
@@ -49,6 +54,7 @@ def scale_storage(shape: Shape) -> None:
     """Scale the constants and the settings of the storage that this process opens later."""
     for name in scaled_constants():
         patch(name, _scale_bytes(pkgutil.resolve_name(name), shape.scale)).start()
+    patch.object(extents, "ALIGNMENT", _RAM_ALIGNMENT).start()
     full_size_settings = storage.storage_settings
 
     def scaled_settings(settings: WorkerSettings, _layout: Layout, worker_id: str = "") -> Any:
