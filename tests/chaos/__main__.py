@@ -88,6 +88,7 @@ async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log
         await run_under_load(cluster, load, background, injector.run(schedule), report)
         report.handovers = log.handovers
         report.batched_attempts = log.batched_attempts
+        report.standby_objects = log.standby_objects
         report.problems += await check_idle_cluster(cluster, load, log)
     report.problems += await checks.orphans(state)
     return report

@@ -35,6 +35,7 @@ from tests.support.etcd_cluster import EtcdCluster, etcd_cluster
 from tests.support.fault_proxy import FaultProxy
 from tests.support.hang import with_hang_switch
 from tests.support.paths import REPO_ROOT
+from tests.support.standby_log import with_standby_log
 from tests.support.wrapping import wrap_spec
 
 GREEDY_TENANT = "greedy"
@@ -270,6 +271,8 @@ class ChaosCluster(Cluster):
     def _wrap(self, service: str, spec: ChildSpec) -> ChildSpec:
         if service == "worker":
             spec = with_hang_switch(wrap_spec(spec, batching.__name__))
+            if self.has_storage:
+                spec = with_standby_log(spec)
         if service == "router":
             spec = wrap_spec(spec, writer_rotation.__name__)
         return with_busy_switch(spec)

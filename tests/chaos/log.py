@@ -10,6 +10,7 @@ from typing import TextIO
 
 from segue_router.controller.effects import Outcome
 from tests.chaos.batching import BATCHED
+from tests.support.standby_log import OBJECT_COPIED
 
 
 class Log:
@@ -19,6 +20,7 @@ class Log:
         self.tracebacks = Counter[str]()
         self.handovers = 0  # Counted here, because a router's metrics end with its process.
         self.batched_attempts = 0
+        self.standby_objects = 0
         self._file = file
         self._seed = seed
         self._start = time.monotonic()
@@ -31,6 +33,8 @@ class Log:
             self.handovers += 1
         if BATCHED in line:
             self.batched_attempts += 1
+        if OBJECT_COPIED in line:
+            self.standby_objects += 1
         for texts, counts in self._watches:
             if all(text in line for text in texts):
                 counts[process] += 1

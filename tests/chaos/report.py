@@ -49,6 +49,7 @@ class Report:
         differing_tokens: Those that the reference would not have chosen, including floating-point ties.
         handovers: Streams that switched to a successor that had their KV cache.
         batched_attempts: Attempts whose worker sent several tokens in one token run.
+        standby_objects: Objects that workers read into their RAM for standby copies.
         without_storage: The engine stores no KV cache, so nothing is restored and no worker notices a store's outage.
     """
 
@@ -65,6 +66,7 @@ class Report:
     differing_tokens: int = 0
     handovers: int = 0
     batched_attempts: int = 0
+    standby_objects: int = 0
     without_storage: bool = False
 
     def __add__(self, other: Report) -> Report:
@@ -122,6 +124,8 @@ class Report:
             yield f"only {self.completion:.2%} of the requests completed"
         if not self.restored_tokens and not self.without_storage:
             yield "no KV cache was restored"
+        if not self.standby_objects and not self.without_storage:
+            yield "no standby copy was made"
         if not self.batched_attempts:
             yield "no worker sent a batch of tokens"
         if not any(item.moved for item in self.injections if item.fault.kind.component == "worker"):
@@ -177,6 +181,7 @@ class Report:
             ),
             f"- Streams handed over to a warm successor: {self.handovers}",
             f"- Attempts that sent tokens in batches: {self.batched_attempts:,}",
+            f"- Objects read for standby copies: {self.standby_objects:,}",
             f"- Tokens restored: {restored or 'none'}",
             *(f"- Unserved: {sentence}" for sentence in self.unserved),
             "",

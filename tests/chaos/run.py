@@ -28,6 +28,8 @@ WORKER_SETTINGS = {
     "max_num_batched_tokens": "32",
     "lanes": "8",
     "chunk_dir_free": "0",
+    # RAM holds the copies of only a few conversations, so the others still need a peer or the bucket after a fault.
+    "standby_min_tokens": "512",
 }
 # Three workers together then accept as many requests as two do by default, so the greedy tenant is still refused.
 THREE_WORKER_SETTINGS = {"max_requests": "42"}

@@ -46,7 +46,7 @@ def report_of(
     greedy_streams: Sequence[Stream] = (),
     answers: Sequence[Answer] = (),
 ) -> Report:
-    report = Report(list(injections), batched_attempts=len(streams))
+    report = Report(list(injections), batched_attempts=len(streams), standby_objects=len(streams))
     for stream in (*streams, *(replace(stream, tenant=GREEDY_TENANT) for stream in greedy_streams)):
         report.add_stream(stream)
     for answer in answers:
@@ -87,6 +87,7 @@ def test_a_greedy_tenant_may_be_refused_and_its_preempted_attempts_are_reported(
 def test_an_engine_without_storage_passes_with_handovers_and_without_restores() -> None:
     outage = Injection(fault("minio", "SIGKILL", "minio", duration_s=5), started=0, streams=[])
     report = report_of([PLAIN], [KILL, TAKEOVER, *[DRAIN, outage] * 4]) + Report(handovers=1, without_storage=True)
+    report.standby_objects = 0
     assert not list(report.failures())
     assert "to a warm successor: 1" in report.markdown()
 
@@ -126,6 +127,7 @@ def test_a_gap_counts_from_the_fault_unless_another_fault_froze_the_stream() -> 
         (GOOD + report_of([replace(PLAIN, output=[7])]), "got 1 tokens"),
         (GOOD + Report(problems=["a leak"]), "a leak"),
         (replace(GOOD, batched_attempts=0), "no worker sent a batch"),
+        (replace(GOOD, standby_objects=0), "no standby copy was made"),
         (
             GOOD + report_of([], [Injection(fault("disk", "full", "disk-0", duration_s=5), started=0, streams=[])] * 5),
             "no visible effect",

@@ -9,7 +9,7 @@ import json
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import ExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -50,6 +50,7 @@ from tests.support.output_gate import OutputGate
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import frozen, run_command
 from tests.support.router_client import Tenant
+from tests.support.standbys import STANDBY_SETTINGS, assert_resumed_from_ram, wait_for_copy
 from tests.support.vision_models import picture, write_vision_model
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
@@ -208,7 +209,7 @@ class Site:
 
 @asynccontextmanager
 async def run_site(
-    folder: Path, model: str, build: VllmBuild, arguments: str = "", workers: int = 1
+    folder: Path, model: str, build: VllmBuild, arguments: str = "", workers: int = 1, **worker_settings: str
 ) -> AsyncIterator[Site]:
     gate = OutputGate(folder / "gate")
     keys_file = folder / "keys.json"
@@ -233,7 +234,7 @@ async def run_site(
             workers=workers,
             threads=1,
             sink=print_log,
-            worker_settings=vllm_settings(arguments, build=build) | RELAXED_WORKER_SETTINGS | sizes,
+            worker_settings=vllm_settings(arguments, build=build) | RELAXED_WORKER_SETTINGS | sizes | worker_settings,
             router_settings=RELAXED_ROUTER_SETTINGS,
             ingress_settings={"keys_file": str(keys_file), "request_deadline_s": str(2 * SLOW_S)},
         ) as deployment:
@@ -292,6 +293,31 @@ async def test_a_handover_changes_no_token_of_an_answer_about_an_image(tmp_path:
         )
         (run,) = runs_of(answer.served)
         assert answer.served["attempt_details"][-1]["cached_tokens"] > run.start
+        await site.assert_as_in_transformers([answer])
+
+
+@starts_vllm
+async def test_without_the_bucket_an_answer_about_an_image_resumes_from_its_standbys_ram(tmp_path: Path) -> None:
+    """The image ends within the full chunks, so the standby does not need its file."""
+    model = write_vision_model(tmp_path / "model", "smolvlm")
+    messages = chat_of(picture(*LARGE, seed=51), "What does it show? " * 20)
+    copied_tokens = 512
+    copies = []
+    async with run_site(tmp_path, str(model), VLLM_032_V1, workers=2, **STANDBY_SETTINGS) as site:
+        with ExitStack() as outage:
+
+            async def kill_primary(_answer: Answer) -> None:
+                outage.enter_context(frozen(site.deployment.cluster.s3))
+                copies.append(await wait_for_copy(site.deployment, copied_tokens))
+                copies[0].primary.child.kill()
+                await copies[0].primary.child.wait_crashed()
+                site.gate.open()
+
+            site.gate.hold_at(HELD_AT)
+            answer = await site.chat(messages, on_start=kill_primary)
+        assert_resumed_from_ram(answer.served, copies)
+        (run,) = runs_of(answer.served)
+        assert run.end <= copied_tokens
         await site.assert_as_in_transformers([answer])
 
 

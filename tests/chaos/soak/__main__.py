@@ -53,6 +53,7 @@ async def run_soak(seed: int, duration_s: float, state: Path, samples: Path, log
             await run_under_load(cluster, load, background, inject_and_sample(), report)
             report.handovers = log.handovers
             report.batched_attempts = log.batched_attempts
+            report.standby_objects = log.standby_objects
             report.problems += await check_idle_cluster(cluster, load, log)
             report.problems += [f"{child.spec.name} did not survive" for child in survivors if child.pid is None]
         rotation.cancel()
