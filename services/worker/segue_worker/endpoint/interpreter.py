@@ -220,6 +220,8 @@ class Interpreter:
             case StartRun():
                 self._watchdog.job_submitted(effect.assignment)
                 self._engine.submit(effect.assignment)
+                admitted = self._admitted[effect.assignment]
+                self._standby.note_started(effect.assignment, admitted.offer.request, admitted.reservation.chunk_hashes)
             case Stop():
                 was_restoring = self._restores.stop(effect.assignment)
                 if not was_restoring:
@@ -412,7 +414,6 @@ class Interpreter:
         request = offer.request
         if request.choice_index == 0 or request.resumed or request.interrupted:
             self._checkpointer.note_prompt(offer.fingerprint, request, reservation.chunk_hashes)
-        self._standby.note_admitted(assignment, request, reservation.chunk_hashes)
         return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
 
     def _grow(self, assignment: AssignmentId, output_tokens: int) -> None:

@@ -7,7 +7,7 @@ loop and must not block it.
     restorer             `restore.manager`        An admitted request has a stored prefix.
     checkpointer         `endpoint.interpreter`   A request is admitted, or the engine completes a chunk.
                          `endpoint.drain`         The worker is about to leave.
-    standby              `endpoint.interpreter`   A request is admitted, gets tokens or ends, or a drain begins.
+    standby              `endpoint.interpreter`   A request starts, gets tokens or ends, or a drain begins.
                          `endpoint.observer`      A heartbeat is due.
     peer_server          `worker`                 The catalog has given the worker its epoch.
                          `endpoint.drain`         The worker is about to leave.
@@ -218,8 +218,8 @@ class StandbyTokens(NamedTuple):
 class StandbyReplication(Protocol):
     """Has other workers keep copies of this worker's long conversations, and keeps copies of theirs."""
 
-    def note_admitted(self, assignment: AssignmentId, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
-        """Follow a request that has got its pages. `chunk_hashes` are those of the full chunks of its input."""
+    def note_started(self, assignment: AssignmentId, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
+        """Follow a request whose restore, if any, is over. `chunk_hashes` are those of its input's full chunks."""
         ...
 
     def note_tokens(self, assignment: AssignmentId, tokens: Sequence[int]) -> None:

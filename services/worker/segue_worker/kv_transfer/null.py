@@ -73,7 +73,7 @@ class _NullCheckpointer:
 
 
 class _NullStandby:
-    def note_admitted(self, assignment: AssignmentId, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
+    def note_started(self, assignment: AssignmentId, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
         pass
 
     def note_tokens(self, assignment: AssignmentId, tokens: Sequence[int]) -> None:

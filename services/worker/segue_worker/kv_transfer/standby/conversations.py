@@ -144,7 +144,7 @@ class Conversations:
     # --- Requests ---
 
     def start_turn(self, assignment: AssignmentId, request: GenerationRequest, hashes: Sequence[str]) -> None:
-        """Follow an admitted request. `hashes` are those of its input's full chunks."""
+        """Follow a request that has started. `hashes` are those of its input's full chunks."""
         salt = request.tenant_salt
         root_hash = root(self._fingerprint, salt, self._layout.chunking)
         conversation = Conversation(request, tenancy.owner(salt), root_hash, list(hashes))

@@ -67,7 +67,7 @@ class Primary:
         self._being_asked: set[ListedPeer] = set()
         self._is_draining = False
 
-    def note_admitted(self, assignment: AssignmentId, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
+    def note_started(self, assignment: AssignmentId, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
         if self._settings.standby_min_tokens and not request.prefetch:
             self._conversations.start_turn(assignment, request, chunk_hashes)
 

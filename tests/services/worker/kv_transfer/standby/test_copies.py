@@ -62,7 +62,7 @@ def admit(worker: StorageWorker, tokens: Sequence[int] = PROMPT, model: Model | 
     ranges = model.ranges(tokens)
     assignment = next(ATTEMPTS)
     request = GenerationRequest("r", "m", TokenIds(tokens), len(tokens), 1, tenant_salt=model.salt)
-    worker.storage.standby.note_admitted(assignment, request, [chunk.hash for chunk in ranges if not chunk.tail])
+    worker.storage.standby.note_started(assignment, request, [chunk.hash for chunk in ranges if not chunk.tail])
     worker.engine.compute(ranges)
     worker.enqueue(ranges)
     return assignment
