@@ -2,16 +2,19 @@
 
 Each running request has a TCP connection of its own, because clouds limit the bandwidth of each flow. Another thread
 cancels a request by shutting its socket down, which also ends a wait for the connection or for the handshake.
+
+If a peer advertises a host name, only the system resolver's own timeouts limit the lookup, which cannot be cancelled.
 """
 
 from __future__ import annotations
 
 import http.client
+import io
 import socket
 import ssl
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Any, Literal, NamedTuple
@@ -62,10 +65,27 @@ class Request(NamedTuple):
         return f"{self.path.removeprefix('/')} from {self.address}"
 
 
+class _DeadlineReader(io.RawIOBase):
+    """Calls `limit_next_wait` before each read of a socket. Otherwise, every byte would restart the same timeout."""
+
+    def __init__(self, raw: io.RawIOBase, limit_next_wait: Callable[[], None]) -> None:
+        self._raw = raw
+        self._limit_next_wait = limit_next_wait
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int | None:
+        self._limit_next_wait()
+        return self._raw.readinto(buffer)
+
+    def close(self) -> None:
+        self._raw.close()
+        super().close()
+
+
 class _Connection(http.client.HTTPConnection):
     """A connection to one peer. Only `abort` may be called by a thread other than the one that has taken it."""
-
-    response_class = BulkResponse
 
     def __init__(self, address: str, context: ssl.SSLContext | None, silence_s: float) -> None:
         super().__init__(Role.WORKER.server_name)
@@ -84,13 +104,25 @@ class _Connection(http.client.HTTPConnection):
         sock = socket.socket(family)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self.context is not None:
-            sock = self.context.wrap_socket(sock, server_hostname=Role.WORKER.server_name)
+            sock = self.context.wrap_socket(
+                sock, server_hostname=Role.WORKER.server_name, do_handshake_on_connect=False
+            )
         with self._lock:
             if self.sock is not None:  # It belongs to an address that has failed.
                 self.sock.close()
             self.sock = sock
         self.limit_next_wait()
         sock.connect(address)
+        # If `abort` has shut the socket down just before, `connect` returns at once, without a connection.
+        self.limit_next_wait()
+        if isinstance(sock, ssl.SSLSocket):
+            sock.do_handshake()
+
+    def response_class(self, sock: socket.socket, *args: Any, **options: Any) -> BulkResponse:  # type: ignore[override]
+        """Create the response for `getresponse`, with the deadline applied to its headers and its body."""
+        response = BulkResponse(sock, *args, **options)
+        response.fp = io.BufferedReader(_DeadlineReader(response.fp.detach(), self.limit_next_wait))
+        return response
 
     def exchange(self, request: Request, *, background: bool) -> http.client.HTTPResponse:
         """Send a request, and wait for the headers of its response."""
@@ -101,7 +133,6 @@ class _Connection(http.client.HTTPConnection):
         try:
             self.limit_next_wait()
             self.request(request.method, request.path, request.body, headers)
-            self.limit_next_wait()
             return self.getresponse()
         except (ConnectionError, ssl.SSLError):
             if not is_reused:
@@ -139,15 +170,13 @@ class Body:
         content_id: The unchecked content id of the copy, or an empty string.
     """
 
-    def __init__(self, connection: _Connection, response: http.client.HTTPResponse) -> None:
+    def __init__(self, response: http.client.HTTPResponse) -> None:
         self.size = response.length
         self.content_id = response.headers.get(CONTENT_ID_HEADER, "")
-        self._connection = connection
         self._response = response
 
     def read_into(self, buffer: memoryview) -> int:
         """Receive at least one more byte, and return the number."""
-        self._connection.limit_next_wait()
         count = self._response.readinto(buffer)
         if not count:
             raise ConnectionError(f"the response ended {self._response.length} bytes early")
@@ -188,7 +217,7 @@ class PeerConnections:
                 if response.status != HTTPStatus.OK:
                     reason = response.read(_MAX_REASON_CHARS).decode(errors="replace")
                     raise _ERROR_TYPES.get(response.status, ServerFailedError)(f"{request}: {reason}")
-                yield Body(connection, response)
+                yield Body(response)
         except (OSError, http.client.HTTPException) as error:
             if response is None and isinstance(error, TimeoutError):
                 # If the network has silently lost this connection, it has probably lost the others too.

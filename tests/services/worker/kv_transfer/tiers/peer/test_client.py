@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
@@ -38,7 +38,7 @@ from segue_worker.kv_transfer.tiers.peer.client import PeerClient
 from segue_worker.kv_transfer.tiers.peer.connections import Request
 from segue_worker.kv_transfer.tiers.peer.server import Block
 from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
-from tests.services.worker.kv_transfer.support.faults import stalled
+from tests.services.worker.kv_transfer.support.faults import sampled, stalled
 from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S, TIMEOUT_S, FaultyLink, wait_until
 from tests.services.worker.kv_transfer.tiers.support.memory import commit, delivers, new_ram, read
 from tests.services.worker.kv_transfer.tiers.support.peers import EPOCH, ServedPeer
@@ -211,6 +211,13 @@ def test_cancelling_stops_the_writes_and_frees_the_server(served: ServedPeer, la
     assert any(buffer[:count]) and not any(buffer[count:])
 
 
+@contextmanager
+def unanswered_port() -> Iterator[int]:
+    """Yield a port to which connecting hangs. Linux ignores further clients while a listener's queue is full."""
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as full, socket.create_connection(full.getsockname()):
+        yield full.getsockname()[1]
+
+
 @pytest.mark.parametrize("ended_by", [AbortedError, TierClosedError])
 @pytest.mark.parametrize("silent_from", ["connection", "handshake", "body"])
 def test_a_read_from_a_silent_peer_ends_without_a_timeout(served, link, large, silent_from, ended_by) -> None:
@@ -228,10 +235,8 @@ def test_a_read_from_a_silent_peer_ends_without_a_timeout(served, link, large, s
     finished = threading.Event()
     with DaemonExecutor(1, "read") as thread, ExitStack() as stack:
         stack.callback(finished.set)
-        if silent_from == "connection":  # Linux ignores further clients while a listener's queue is full.
-            full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
-            stack.enter_context(socket.create_connection(full.getsockname()))
-            port = full.getsockname()[1]
+        if silent_from == "connection":
+            port = stack.enter_context(unanswered_port())
             reading = start_read(f"127.0.0.1:{port}")
             wait_until(lambda: f":{port:04X} {SYN_SENT} " in Path("/proc/net/tcp").read_text())
         elif silent_from == "handshake":
@@ -248,6 +253,19 @@ def test_a_read_from_a_silent_peer_ends_without_a_timeout(served, link, large, s
         else:
             served.client.close()
         assert isinstance(reading.exception(TIMEOUT_S), ended_by)
+
+
+def test_a_read_that_is_cancelled_just_before_it_connects_ends_without_a_timeout(served: ServedPeer, large) -> None:
+    transfer = Transfer()
+    buffer = memoryview(bytearray(large.encoded.size))
+    with (
+        DaemonExecutor(1, "read") as thread,
+        unanswered_port() as port,
+        sampled(socket.socket, "connect", transfer.set),
+    ):
+        peer = served.connect(f"127.0.0.1:{port}")
+        reading = thread.submit(peer.read_into, large.expected.key, buffer, timeout_s=NEVER_S, transfer=transfer)
+        assert isinstance(reading.exception(TIMEOUT_S), AbortedError)
 
 
 @pytest.mark.parametrize(("silence_s", "timeout_s"), [(0.1, NEVER_S), (NEVER_S, 0.1)])
@@ -271,6 +289,23 @@ def test_a_trickle_does_not_extend_the_timeout(served: ServedPeer, large, monkey
     served.chunks.stream = trickle
     with pytest.raises(TierTimeoutError):
         read(served.peer, large.expected, 0.3)
+
+
+@pytest.mark.parametrize(
+    "start",
+    [b"HTTP/1.1 200 OK\r\nSegue-Content-Id: ", b"HTTP/1.1 404 Not Found\r\nContent-Length: 1000\r\n\r\n"],
+    ids=["header", "reason"],
+)
+def test_a_trickled_header_or_refusal_does_not_extend_the_timeout(served: ServedPeer, large, start: bytes) -> None:
+    def trickle(handler) -> None:
+        handler.wfile.write(start)
+        while True:
+            handler.wfile.write(b"x")
+            time.sleep(0.1)  # At this rate, the refusal takes longer than `TIMEOUT_S`.
+
+    with DaemonExecutor(1, "read") as thread, patch.object(listener._Handler, "do_GET", trickle):
+        reading = thread.submit(read, served.peer, large.expected, 0.5)
+        assert isinstance(reading.exception(TIMEOUT_S), TierTimeoutError)
 
 
 def test_a_reader_that_stops_reading_loses_its_stream(served: ServedPeer, large) -> None:
