@@ -39,7 +39,8 @@ A different token at position 300 changes chunk 1 and every later node, although
 Frozen (stored caches depend on it): both formulas.
 """
 
-from collections.abc import Iterator
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -81,6 +82,15 @@ def chunk_hashes(parent: str, tokens: Tokens, chunking: Chunking = NATIVE_CHUNKI
     """Return the hashes of `chunks_after`, which is quicker than building its nodes."""
     size = chunking.chunk_tokens * _TOKEN_BYTES
     return [digest.hex() for digest in chunk_digests(to_raw(parent, "parent"), pack_tokens(tokens), size)]
+
+
+def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:
+    """Count the leading hashes that two chains share. Each hash covers all earlier ones, so binary search works.
+
+    >>> common_chunks(["a", "ab", "abc"], ["a", "ab", "abx", "abxy"])
+    2
+    """
+    return bisect_left(range(min(len(left), len(right))), True, key=lambda index: left[index] != right[index])
 
 
 def chunks_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking = NATIVE_CHUNKING) -> Iterator[Node]:

@@ -12,10 +12,12 @@ from __future__ import annotations
 import datetime
 import json
 import logging
+import math
 import os
 import queue
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Mapping
 from contextlib import suppress
@@ -36,6 +38,7 @@ _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARN
 
 _MAX_QUEUED_LINES = 10_000  # About 5 MB of request lines.
 _FLUSH_TIMEOUT_S = 1.0
+_WARNING_INTERVAL_S = 60.0
 
 
 class Logger:
@@ -59,6 +62,20 @@ class Logger:
     def _log(self, level: int, event: str, error: BaseException | None, fields: Mapping[str, object]) -> None:
         if self._inner.isEnabledFor(level):
             self._inner.log(level, "%s", event, exc_info=error, extra={"segue_fields": fields})
+
+
+class RateLimitedLogger:
+    """Logs at most one warning a minute and drops the others. Use it for a lasting failure that every request meets."""
+
+    def __init__(self, log: Logger) -> None:
+        self._log = log
+        self._warned_at = -math.inf
+
+    def warning(self, event: str, **fields: object) -> None:
+        now = time.monotonic()
+        if now >= self._warned_at + _WARNING_INTERVAL_S:
+            self._warned_at = now
+            self._log.warning(event, exc_info=None, **fields)
 
 
 def get_logger(name: str) -> Logger:

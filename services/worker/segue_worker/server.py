@@ -145,7 +145,7 @@ async def _start_cleaner(
         service.spawn(client.watch_endpoints(registration.note_endpoints), "endpoint watch")
     else:
         storage.tiers.peers.on_map = registration.note_endpoints
-        storage.standby_copies.cleanup_version = cleaner.applied_version
+        storage.cleanup_version = cleaner.applied_version
 
 
 async def _catch_up(cleaner: CacheCleaner, settings: WorkerSettings) -> None:

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from segue.continuation import chain
-from segue.continuation.chain import Chain, chunks_after, node_hash, plan, tails_after
+from segue.continuation.chain import Chain, chunks_after, common_chunks, node_hash, plan, tails_after
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.errors import IdentityError
 from tests.libs.continuation import reference
@@ -131,3 +131,8 @@ def test_root_depends_on_model_and_tenant():
         chain.root(model, salt, NATIVE_CHUNKING) for model in ("aa" * 32, "bb" * 32) for salt in ("aa" * 32, "bb" * 32)
     }
     assert len(roots) == 4
+
+
+@given(st.integers(0, 12), st.integers(0, 12), st.integers(0, 12))
+def test_common_chunks_counts_the_shared_hashes(shared: int, left: int, right: int) -> None:
+    assert common_chunks(["same"] * shared + ["left"] * left, ["same"] * shared + ["right"] * right) == shared

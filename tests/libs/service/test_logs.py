@@ -126,3 +126,14 @@ def test_queued_lines_are_written_before_an_exit() -> None:
     )
     output = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stderr
     assert output.count(" line\n") == 500
+
+
+def test_a_rate_limited_logger_drops_warnings_until_its_interval_has_passed(monkeypatch: pytest.MonkeyPatch) -> None:
+    stream = io.StringIO()
+    logs.configure("worker", "info", "json", stream)
+    log = logs.RateLimitedLogger(logs.get_logger("x"))
+    log.warning("failed", attempt=1)
+    log.warning("failed", attempt=2)
+    monkeypatch.setattr(logs, "_WARNING_INTERVAL_S", 0.0)
+    log.warning("failed", attempt=3)
+    assert [json.loads(line)["attempt"] for line in stream.getvalue().splitlines()] == [1, 3]

@@ -175,6 +175,11 @@ class StorageSettings:
         return aligned(self.ram_bytes + buffer_bytes + large_bytes + other_upload_bytes)
 
 
+def object_bytes(group: Group, tokens: int) -> int:
+    """Return the size of a layer group's object of `tokens` tokens, without its small header."""
+    return group.stored_bytes(tokens) + tokens * TOKEN_ID_BYTES
+
+
 def max_header_bytes(group: Group) -> int:
     """Return an upper bound on the safetensors header of a layer group's objects."""
     return 1_024 + 256 * len(group.layers)  # The metadata, and the entries of each layer's tensors.
@@ -184,7 +189,7 @@ def max_chunk_bytes(layout: Layout, skip_groups: Collection[str] = ()) -> int:
     """Return an upper bound on the host memory that the objects of a full chunk take."""
     tokens = layout.chunking.chunk_tokens
     return sum(
-        aligned(group.stored_bytes(tokens) + tokens * TOKEN_ID_BYTES + max_header_bytes(group))
+        aligned(object_bytes(group, tokens) + max_header_bytes(group))
         for group in layout.groups
         if group.name not in skip_groups
     )

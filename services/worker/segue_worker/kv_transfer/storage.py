@@ -20,7 +20,7 @@ from segue.service.logs import get_logger
 from segue.service.metrics import Metrics
 from segue.supervision import spawn
 from segue_worker.engines.base import ChunkLoad, KVConnector
-from segue_worker.kv_transfer.base import DiskUsage, RestorePlan
+from segue_worker.kv_transfer.base import CleanupVersion, DiskUsage, RestorePlan
 from segue_worker.kv_transfer.catalog.client import CatalogClient
 from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
@@ -57,6 +57,7 @@ class Storage:
         restorer: Loads stored chunks into the engine.
         standby: Asks other workers for standby copies.
         standby_copies: Keeps the copies that other workers ask for.
+        cleanup_version: Tells both of these which purges this worker has applied. The `CacheCleaner` supplies it.
         eraser: Deletes purged and expired chunks.
         peer_server: Sends cached objects to other workers.
     """
@@ -92,9 +93,18 @@ class Storage:
             counts=counts.checkpoint,
         )
         self.restorer = ChunkRestorer(engine, layout, tiers, self._reads, self._costs, on_restored=self._on_restored)
-        self.standby_copies = StandbyCopies(settings, layout, fingerprint, tiers, self._reads, catalog)
+        self.cleanup_version: CleanupVersion = lambda owner: ""  # Replaced later, so the lambdas below look it up.
+        self.standby_copies = StandbyCopies(
+            settings, layout, fingerprint, tiers, self._reads, catalog, lambda owner: self.cleanup_version(owner)
+        )
         self.standby = Primary(
-            settings, layout, fingerprint, tiers, self.standby_copies, lambda: self.checkpointer.min_stored_tokens
+            settings=settings,
+            layout=layout,
+            fingerprint=fingerprint,
+            tiers=tiers,
+            copies=self.standby_copies,
+            min_stored_tokens=lambda: self.checkpointer.min_stored_tokens,
+            cleanup_version=lambda owner: self.cleanup_version(owner),
         )
         listener.on_copy_request = self.standby_copies.handle
         ssd_path = None if settings.ssd is None else settings.ssd.path

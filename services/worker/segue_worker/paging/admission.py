@@ -31,11 +31,10 @@ The code uses these names from `prefix_cache` and `sequence`:
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from segue.continuation.chain import node_hash
+from segue.continuation.chain import common_chunks, node_hash
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
 from segue.continuation.errors import IdentityError
 from segue.protocol.catalog_facts import ChunkEntry
@@ -310,15 +309,6 @@ class Admission:
         accounting.share_prefix(reservation, match)
         accounting.map_full_attention_pages(reservation)
         accounting.update_index_and_protection(sequence)
-
-
-def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:
-    """Count the leading hashes that two chains share. Each hash covers all earlier ones, so binary search works.
-
-    >>> common_chunks(["a", "ab", "abc"], ["a", "ab", "abx", "abxy"])
-    2
-    """
-    return bisect_left(range(min(len(left), len(right))), True, key=lambda index: left[index] != right[index])
 
 
 def chain_matches(

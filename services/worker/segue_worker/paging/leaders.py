@@ -17,10 +17,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from segue.continuation.chain import node_hash
+from segue.continuation.chain import common_chunks, node_hash
 from segue.protocol.messages import AssignmentId
 from segue_worker.paging.accounting import PageAccounting
-from segue_worker.paging.admission import common_chunks
 from segue_worker.paging.sequence import CachedSequence, Reservation
 
 

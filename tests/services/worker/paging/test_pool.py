@@ -5,11 +5,9 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from segue.token_ids import TokenIds
-from segue_worker.paging.admission import AllocationRequest, common_chunks
+from segue_worker.paging.admission import AllocationRequest
 from segue_worker.paging.errors import (
     InsufficientPagesError,
     PageStateError,
@@ -127,11 +125,6 @@ def test_a_shared_prefix_is_reported_once_and_only_later_requests_wait_for_it() 
     assert pool.follow_leader(follower.assignment).leader == leader.assignment
     assert pool.follow_leader(leader.assignment) is None
     assert pool.follow_leader(follower.assignment, ignore={leader.assignment}) is None
-
-
-@given(st.integers(0, 12), st.integers(0, 12), st.integers(0, 12))
-def test_common_chunks_counts_the_shared_hashes(shared: int, left: int, right: int) -> None:
-    assert common_chunks(["same"] * shared + ["left"] * left, ["same"] * shared + ["right"] * right) == shared
 
 
 # --- Misuse ---

@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
+from segue.continuation.chain import common_chunks
 from segue.continuation.chunking import Chunking
 from segue.continuation.tenancy import owner
 from segue.protocol.messages import AssignmentId, GenerationRequest
 from segue_worker.engines.base import JobEnded
 from segue_worker.engines.vllm.host import protocol
-from segue_worker.paging.admission import common_chunks
 
 
 class JobStage(Enum):

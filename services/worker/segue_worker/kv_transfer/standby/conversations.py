@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from segue.continuation import tenancy
-from segue.continuation.chain import chunk_hashes, root
+from segue.continuation.chain import chunk_hashes, common_chunks, root
 from segue.continuation.layout import Layout
 from segue.protocol.messages import AssignmentId, GenerationRequest
 from segue.token_ids import TokenIds
@@ -152,8 +152,7 @@ class Conversations:
         continued = (each for each in self._eligible() if each.is_continued_by(conversation, self._chunk_tokens))
         earlier = max(continued, key=lambda each: each.request.output_start, default=None)
         if earlier is not None:
-            pairs = enumerate(zip(earlier.hashes, hashes, strict=False))
-            shared_chunks = next((index for index, (old, new) in pairs if old != new), len(hashes))
+            shared_chunks = common_chunks(earlier.hashes, hashes)
             conversation.standby = earlier.standby
             conversation.left_at = dict(earlier.left_at)
             conversation.spec = CopySpec(

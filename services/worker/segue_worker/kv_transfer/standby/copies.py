@@ -17,7 +17,6 @@ import math
 import time
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping
-from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
 from google.protobuf.message import DecodeError
@@ -29,20 +28,19 @@ from segue.continuation.layout import Layout
 from segue.continuation.object_format import ObjectMetadata
 from segue.continuation.tenancy import OWNER_BYTES
 from segue.contracts.v1.standby_pb2 import StandbyRequest
-from segue.service.logs import get_logger
+from segue.service.logs import RateLimitedLogger, get_logger
 from segue.token_ids import TokenIds
 from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.base import CleanupVersion
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError
-from segue_worker.kv_transfer.settings import TOKEN_ID_BYTES, StorageSettings
+from segue_worker.kv_transfer.settings import StorageSettings, object_bytes
 from segue_worker.kv_transfer.standby.chunks import Chunks
 from segue_worker.kv_transfer.threads import lower_priority
 from segue_worker.kv_transfer.tiers.base import Transfer
 from segue_worker.kv_transfer.tiers.errors import BusyPeerError, MissingObjectError, TierError, TierFullError
 from segue_worker.kv_transfer.tiers.local.cache import ObjectId
-from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject
 from segue_worker.kv_transfer.tiers.peer.protocol import BACKGROUND_STREAMS, SILENCE_S
-from segue_worker.kv_transfer.tiers.shared_reads import SharedReads
+from segue_worker.kv_transfer.tiers.shared_reads import SharedReads, release_abandoned
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 from segue_worker.kv_transfer.tiers.verification import read_into_ram
 
@@ -60,7 +58,6 @@ _MAX_WINDOW_BOUNDARIES = 2
 _MAX_FAILED_READS = 8
 """A pass ends after this many failed reads in a row."""
 _LOOKUP_INTERVAL_S = 30.0
-_WARNING_INTERVAL_S = 60.0
 _EXPIRY_INTERVAL_S = 1.0
 _POLL_S = 0.05
 
@@ -102,9 +99,7 @@ class StandbyCopies:
         tiers: RAM, and the sources of the objects.
         restore_reads: The reads that go first.
         catalog: Finds objects in S3.
-
-    Attributes:
-        cleanup_version: Tells which purges this worker has applied. The `CacheCleaner` supplies it.
+        cleanup_version: Tells which purges this worker has applied.
     """
 
     def __init__(
@@ -115,27 +110,25 @@ class StandbyCopies:
         tiers: TierSet,
         restore_reads: SharedReads,
         catalog: CatalogClient,
+        cleanup_version: CleanupVersion,
     ) -> None:
-        self.cleanup_version: CleanupVersion = lambda owner: ""
         self._layout = layout
         self._chunk_tokens = layout.chunking.chunk_tokens
         self._fingerprint = fingerprint
         self._tiers = tiers
         self._restore_reads = restore_reads
         self._catalog = catalog
+        self._cleanup_version = cleanup_version
         self._loop = asyncio.get_running_loop()
         self._ram_bytes = settings.ram_bytes
         self._accepts_copies = settings.standby_min_tokens > 0
-        token_bytes = self._chunk_tokens * TOKEN_ID_BYTES
-        self._object_bytes = {
-            group.name: group.stored_bytes(self._chunk_tokens) + token_bytes for group in layout.groups
-        }
+        self._object_bytes = {group.name: object_bytes(group, self._chunk_tokens) for group in layout.groups}
 
         self._copies: dict[str, _Copy] = {}  # By conversation id, in the order in which they take turns to read.
         self._users = Counter[ObjectId]()  # The number of copies that have each object among their `objects`.
         self._used_bytes = 0  # The size of the objects in `_users`.
         self._has_unread = asyncio.Event()
-        self._warned_at = -math.inf
+        self._failure_log = RateLimitedLogger(log)
         self._reading: dict[ObjectId, Transfer] = {}
         self._executor = DaemonExecutor(BACKGROUND_STREAMS + 1, "standby-read", initializer=lower_priority)
 
@@ -177,7 +170,7 @@ class StandbyCopies:
 
     async def _accept(self, copy: _Copy) -> int:
         request = copy.request
-        if request.cleanup_version != self.cleanup_version(request.owner):
+        if request.cleanup_version != self._cleanup_version(request.owner):
             # A worker that has finished a purge must read nothing from one that has not begun it.
             raise BusyPeerError("the two workers have not applied the same purges", remedy="ask again")
 
@@ -237,12 +230,6 @@ class StandbyCopies:
         """Turn a copy's objects into ordinary cached ones."""
         del self._copies[copy.request.conversation]
         self._set_objects(copy, set())
-
-    def warn(self, event: str, **fields: str) -> None:
-        """Log why a copy is not made, at most once a minute. The cause usually lasts, and every request meets it."""
-        if time.monotonic() >= self._warned_at + _WARNING_INTERVAL_S:
-            self._warned_at = time.monotonic()
-            log.warning(event, exc_info=None, **fields)
 
     def begin_drain(self) -> None:
         """Refuse all further requests, so that their primaries find other standbys."""
@@ -314,7 +301,7 @@ class StandbyCopies:
             copy.failed_reads += 1
             if copy.failed_reads >= _MAX_FAILED_READS or isinstance(error, CatalogError):
                 copy.unread.clear()
-                self.warn("cannot read a standby copy", primary=copy.request.primary, error=str(error))
+                self._failure_log.warning("cannot read a standby copy", primary=copy.request.primary, error=str(error))
         finally:
             del self._reading[object_id]
             self._has_unread.set()  # The copy may now belong to another reader.
@@ -347,7 +334,7 @@ class StandbyCopies:
                 continue
             except asyncio.CancelledError:
                 transfer.set()
-                reading.add_done_callback(_release_unused)
+                reading.add_done_callback(release_abandoned)
                 raise
             with cached:
                 if request.id in self._users:
@@ -364,9 +351,3 @@ class StandbyCopies:
         return ObjectRequest(
             metadata, self._layout.group(group), copy.tokens[start:end], holders=(copy.request.primary,)
         )
-
-
-def _release_unused(reading: Future[BorrowedObject]) -> None:
-    """Release the object of a read that finished before it noticed its cancellation."""
-    if not reading.cancelled() and reading.exception() is None:
-        reading.result().release()

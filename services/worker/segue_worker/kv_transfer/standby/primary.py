@@ -12,14 +12,17 @@ from typing import NamedTuple
 from segue.continuation.layout import Layout
 from segue.contracts.v1 import standby_pb2
 from segue.protocol.messages import AssignmentId, GenerationRequest
+from segue.service.logs import RateLimitedLogger, get_logger
 from segue_worker.daemon_executor import DaemonExecutor
-from segue_worker.kv_transfer.base import StandbyTokens
+from segue_worker.kv_transfer.base import CleanupVersion, StandbyTokens
 from segue_worker.kv_transfer.settings import StorageSettings
 from segue_worker.kv_transfer.standby.conversations import Conversation, Conversations
 from segue_worker.kv_transfer.standby.copies import StandbyCopies
 from segue_worker.kv_transfer.tiers.errors import TierError, TierFullError, TierTimeoutError
 from segue_worker.kv_transfer.tiers.peer.directory import ListedPeer
 from segue_worker.kv_transfer.tiers.tier_set import TierSet
+
+log = get_logger(__name__)
 
 _ROUND_S = 1.0
 _TIMEOUT_S = 2.0
@@ -43,6 +46,7 @@ class Primary:
         tiers: The worker's own objects, and its peers.
         copies: The copies that this worker keeps for others. Drains and purges are passed on to them.
         min_stored_tokens: Returns the length below which a sequence is not stored, and so cannot be copied.
+        cleanup_version: Tells which purges this worker has applied.
     """
 
     def __init__(
@@ -53,6 +57,7 @@ class Primary:
         tiers: TierSet,
         copies: StandbyCopies,
         min_stored_tokens: Callable[[], int],
+        cleanup_version: CleanupVersion,
     ) -> None:
         self._settings = settings
         self._chunk_tokens = layout.chunking.chunk_tokens
@@ -60,12 +65,14 @@ class Primary:
         self._tiers = tiers
         self._copies = copies
         self._min_stored_tokens = min_stored_tokens
+        self._cleanup_version = cleanup_version
         self._conversations = Conversations(
             layout, fingerprint, settings.standby_min_tokens, node=settings.node, zone=settings.zone
         )
         self._executor = DaemonExecutor(_THREADS, "standby-request")
         self._being_asked: set[ListedPeer] = set()
         self._is_draining = False
+        self._failure_log = RateLimitedLogger(log)
 
     def note_started(self, assignment: AssignmentId, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
         if self._settings.standby_min_tokens and not request.prefetch:
@@ -108,7 +115,7 @@ class Primary:
         due = defaultdict(list)
         for conversation in self._conversations.due(time.monotonic(), peers, self._tiers.local.has):
             assert conversation.standby is not None
-            cleanup_version = self._copies.cleanup_version(conversation.owner)
+            cleanup_version = self._cleanup_version(conversation.owner)
             if cleanup_version is not None:
                 due[conversation.standby].append(_Due(conversation, cleanup_version))
         return due
@@ -118,7 +125,7 @@ class Primary:
             try:
                 await self._ask(standby, conversation, cleanup_version)
             except TierError as error:
-                self._copies.warn("a standby has not accepted a copy", standby=standby.worker, error=str(error))
+                self._failure_log.warning("a standby has not accepted a copy", standby=standby.worker, error=str(error))
                 if isinstance(error, TierFullError) and conversation.standby == standby:
                     conversation.leave_standby(time.monotonic())
                 if isinstance(error, TierTimeoutError):

@@ -45,7 +45,7 @@ from segue_worker.kv_transfer.tiers.errors import (
     TierFullError,
 )
 from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject
-from segue_worker.kv_transfer.tiers.shared_reads import SharedReads, SourceRead, source_name
+from segue_worker.kv_transfer.tiers.shared_reads import SharedReads, SourceRead, release_abandoned, source_name
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate, is_remote
 
 # How often a hedge that is due checks whether the limit on hedges lets it start.
@@ -225,11 +225,7 @@ class HedgedRead:
         """Cancel a read without waiting for its thread."""
         read = self._reads.pop(future)
         read.transfer.set()  # The reading thread takes this event as its cancellation.
-        future.add_done_callback(self._on_abandoned_read_done)
-
-    def _on_abandoned_read_done(self, future: asyncio.Future[BorrowedObject]) -> None:
-        if not future.cancelled() and future.exception() is None:
-            future.result().release()  # The read finished before it noticed the cancellation.
+        future.add_done_callback(release_abandoned)
 
     def _set_hedge_slots(self, count: int) -> None:
         """Take or return hedge slots, so that this object's running reads hold `count` of them."""

@@ -21,6 +21,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Container, Iterable
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -225,6 +226,12 @@ class SharedReads:
             await asyncio.wait(self._running, timeout=_CLOSE_TIMEOUT_S)
         for readers in (*self._readers.values(), *self._hedge_readers.values()):
             readers.executor.shutdown()
+
+
+def release_abandoned(read: asyncio.Future[BorrowedObject] | Future[BorrowedObject]) -> None:
+    """Release the object of a read that finished before it noticed its cancellation. Use it as a done callback."""
+    if not read.cancelled() and read.exception() is None:
+        read.result().release()
 
 
 def source_name(source: Source) -> str:

@@ -37,7 +37,7 @@ from segue.service.startup import wait_for_dependency
 from segue.token_ids import TokenIds
 from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.metrics import LocalCacheCounts
-from segue_worker.kv_transfer.settings import TOKEN_ID_BYTES, StorageSettings
+from segue_worker.kv_transfer.settings import StorageSettings, object_bytes
 from segue_worker.kv_transfer.tiers.base import ANY_CONTENT, ExpectedObject, Source, TierKind
 from segue_worker.kv_transfer.tiers.errors import AccessRefusedError, MissingBucketError, TierError
 from segue_worker.kv_transfer.tiers.local.cache import LocalCache, ObjectId
@@ -89,7 +89,7 @@ class ObjectRequest:
     @property
     def size(self) -> int:
         """The object's size in bytes, without its small header."""
-        return self.group.stored_bytes(self.metadata.tokens) + self.metadata.tokens * TOKEN_ID_BYTES
+        return object_bytes(self.group, self.metadata.tokens)
 
     def expect(self, content_id: str) -> ExpectedObject:
         """Describe the copy that has this content id, which is what a read asks for and is verified against."""

@@ -340,7 +340,7 @@ async def follow_purges(start, monkeypatch):
     async def follow(worker: StorageWorker, salts: dict[AssignmentId, str]):
         client = CatalogClient(worker._channel, TIMEOUT_S)
         cleaner = CacheCleaner(worker.folder.name, client, worker.storage.eraser, lambda owner: (), salts.copy)
-        worker.storage.standby_copies.cleanup_version = cleaner.applied_version
+        worker.storage.cleanup_version = cleaner.applied_version
         tasks.append(asyncio.create_task(cleaner.run()))
         await until(lambda: cleaner.applied_version(worker.model.owner) is not None)
         return lambda: cleaner.note_version("newer")
@@ -412,6 +412,6 @@ async def test_a_purge_waits_for_a_copys_running_reads(start, follow_purges, cat
             tell_standby()
             await until(lambda: drop_owner.await_count)
             await until_asked(standby)
-        assert standby_copies.cleanup_version(source.model.owner) is None  # The purge is still running.
+        assert standby.storage.cleanup_version(source.model.owner) is None  # The purge is still running.
     await until_purged(catalog, standby)
     assert standby.ram.counts.transfers["write"] and not standby.ram.objects()

@@ -31,7 +31,8 @@ PRIORITY_HEADER = "Priority"
 BACKGROUND_PRIORITY = "u=7"
 """The lowest urgency of RFC 9218 marks a read for a standby copy, which waits while restores are being served."""
 BACKGROUND_STREAMS = 4
-"""A worker sends at most this many objects at once for standby copies, and reads as many."""
+"""A worker sends at most this many objects at once for standby copies, and has as many readers for its own.
+One further reader takes the objects that the primary lacks, and reads them from S3."""
 
 STANDBY_PATH = "/standby"
 MAX_BODY_SIZE = 16 << 20
