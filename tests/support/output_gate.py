@@ -103,18 +103,20 @@ def _gate_echo() -> None:
     from segue_worker.engines.paged.scheduler import Batch, schedule
 
     has_capacity = EchoEngine._has_capacity
+    fill_lanes = EchoEngine._fill_lanes
     start_loop = EchoEngine._start_loop
 
     def may_decode(engine: EchoEngine, index: int) -> bool:
-        lane = engine._lanes.get(index)
-        if lane is not None:
-            request = lane.job.request
-            if len(request.tokens) + lane.generated - request.output_start >= _held_at():
-                return False
-        return has_capacity(engine, index)
+        lane = engine._lanes[index]
+        request = lane.job.request
+        return len(request.tokens) + lane.generated - request.output_start < _held_at() and has_capacity(engine, index)
+
+    def fill_lanes_unless_held(engine: EchoEngine) -> None:
+        if _held_at():
+            fill_lanes(engine)
 
     def schedule_unless_held(*arguments: Any) -> Batch:
-        return schedule(*arguments) if _held_at() else Batch(newly_filled=(), decodes=(), prefills=())
+        return schedule(*arguments) if _held_at() else Batch(decodes=(), prefills=())
 
     def follow_gate(engine: EchoEngine) -> None:
         engine._wake()
@@ -125,6 +127,7 @@ def _gate_echo() -> None:
         follow_gate(engine)
 
     echo.schedule = schedule_unless_held
+    EchoEngine._fill_lanes = fill_lanes_unless_held
     EchoEngine._has_capacity = may_decode
     EchoEngine._start_loop = start_and_follow_gate
 

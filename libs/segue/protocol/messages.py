@@ -235,6 +235,15 @@ class GenerationRequest:
         """Whether the request is background work, which yields to its tenant's other requests."""
         return self.priority > 0
 
+    def overtakes(self, prefill_tokens: int, step_tokens: int) -> bool:
+        """Return whether an engine computes this request before other prompts, even those that it has begun.
+
+        A restored stream has only a few tokens left to prefill, and would otherwise wait for seconds behind a long
+        prompt. It overtakes if those `prefill_tokens` fit one step, which is thus the most that any tenant loses.
+        """
+        client_is_waiting = self.interrupted and not self.prefetch and not self.is_background
+        return client_is_waiting and prefill_tokens <= step_tokens
+
     def initial_reserved_tokens(self, growth_tokens: int = GROWTH_TOKENS) -> int:
         """Return the number of output tokens for which a worker reserves KV cache when it accepts the request."""
         if self.prefetch:
@@ -667,6 +676,7 @@ class Heartbeat:
         min_stored_tokens: The worker stores no sequence that is shorter than this.
         standby_eligible_tokens: The tokens of the running requests that are long enough for a standby copy.
         standby_copied_tokens: The part of those tokens that has a copy.
+        allows_overtaking: Its engine follows `GenerationRequest.overtakes`.
     """
 
     worker: str
@@ -697,6 +707,7 @@ class Heartbeat:
     min_stored_tokens: int = 0
     standby_eligible_tokens: int = 0
     standby_copied_tokens: int = 0
+    allows_overtaking: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ Code that runs for every worker compares with `if`, because `min` and `max` are 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median_high
 from typing import NamedTuple
 
@@ -61,6 +61,7 @@ class WorkerTerms:
         recompute_ms_per_token: The further interference for prefilling a token that is cached somewhere. Such work
             takes capacity from the whole fleet, so it counts as stalling a mean batch, even on an idle worker.
         copy_ms_per_token: The price of each token that another device already has.
+        load_interference_factor: The interference for each ms of loading.
     """
 
     view: WorkerView
@@ -71,6 +72,7 @@ class WorkerTerms:
     interference_factor: float
     recompute_ms_per_token: float
     copy_ms_per_token: float
+    load_interference_factor: float = 0.0
 
 
 class LongestPrefix(NamedTuple):
@@ -116,7 +118,7 @@ def score(
     factor = terms.interference_factor
     compute_tokens = prompt_tokens - cached_tokens
     ttft_ms = predict_ttft_ms(terms.queue_ms, load_ms, restore_ms, compute_tokens, rate, first_token_ms)
-    interference_ms = factor * (restore_ms + compute_tokens * rate)
+    interference_ms = factor * (restore_ms + compute_tokens * rate) + terms.load_interference_factor * load_ms
     if cached_tokens < longest.tokens:
         interference_ms += (longest.tokens - cached_tokens) * terms.recompute_ms_per_token
 
@@ -160,6 +162,17 @@ def predict_ttft_ms(
     """
     wait_ms = queue_ms if queue_ms > load_ms else load_ms
     return wait_ms + restore_ms + compute_tokens * prefill_ms_per_token + first_token_ms
+
+
+def overtaking_terms(terms: WorkerTerms) -> WorkerTerms:
+    """Adapt a worker's terms to an interrupted stream that overtakes its prefills (`GenerationRequest.overtakes`).
+
+    The stream waits only for the rest of the current step. Its loading counts once more, because the other streams of
+    its lost worker need the network at the same moment. Both favor a worker that has a standby copy, even a busy one.
+    """
+    view = terms.view
+    full_step_ms = view.step_ms + view.heartbeat.max_num_batched_tokens * terms.prefill_ms_per_token
+    return replace(terms, queue_ms=min(terms.queue_ms, full_step_ms / 2), load_interference_factor=1.0)
 
 
 def worker_terms(

@@ -242,7 +242,8 @@ class _Tenant:
         """Return the first of the `waiting` assignments in queue order, or None if none may be submitted now.
 
         Engines prefill in order of submission, so many long prompts would delay every other tenant's first token. Once
-        the tenant has `PREFILL_STEPS_AHEAD` steps of prefill queued, only its short prompts may follow.
+        the tenant has `PREFILL_STEPS_AHEAD` steps of prefill queued, only its short prompts may follow, and the
+        streams that overtake.
 
         Prefetches go before new requests, and a drain sends one after another. The engine therefore gets only one long
         prefetch for each rank at a time, so that new interactive requests start between them.
@@ -250,11 +251,15 @@ class _Tenant:
         if not waiting:
             return None
 
+        def is_short(state: AssignmentState) -> bool:
+            tokens = self._prefill_tokens(state)
+            return tokens <= ACCOUNTING_TOKENS or state.offer.request.overtakes(tokens, config.step_tokens)
+
         prefills = {state: tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING}
         # The longest prefill may be almost done, so it does not count.
         queued_tokens = sum(prefills.values()) - max(prefills.values(), default=0)
         if queued_tokens >= PREFILL_STEPS_AHEAD * config.step_tokens:
-            waiting = [state for state in waiting if self._prefill_tokens(state) <= ACCOUNTING_TOKENS]
+            waiting = [state for state in waiting if is_short(state)]
 
         def is_long_prefetch(state: AssignmentState, prefill_tokens: int) -> bool:
             return state.offer.request.prefetch and not _is_background(state) and prefill_tokens > config.step_tokens

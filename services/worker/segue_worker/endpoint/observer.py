@@ -156,6 +156,7 @@ class Observer:
             engine_timeout_ms=self._engine_timeout_ms,
             engine_silence_ms=stats.silence_ms,
             ranks=self.info.ranks,
+            allows_overtaking=self.info.allows_overtaking,
             min_stored_tokens=self._storage.checkpointer.min_stored_tokens,
             standby_eligible_tokens=standby_tokens.eligible,
             standby_copied_tokens=standby_tokens.copied,

@@ -137,6 +137,7 @@ class EngineInfo:
         images: The rule by which an image becomes placeholder tokens in a prompt. For a text-only model, this is the
             reason why it takes no images, and a prompt with such placeholders is invalid.
         ranks: The data-parallel ranks, each of which runs its own batch on an equal share of the lanes.
+        allows_overtaking: Whether the engine follows `GenerationRequest.overtakes`.
     """
 
     model: Model
@@ -149,6 +150,7 @@ class EngineInfo:
     non_preemptible_features: tuple[SamplingFeature, ...] = ()
     images: ImageRule | TextOnly = _NO_IMAGES
     ranks: int = 1
+    allows_overtaking: bool = True
 
 
 def catalog_groups(layout: Layout) -> tuple[LayerGroup, ...]:

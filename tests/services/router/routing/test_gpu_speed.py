@@ -119,3 +119,31 @@ def test_restores_are_spread_over_the_survivors_links() -> None:
     assert [route(fleet, request).worker for request in requests[:2]] == ["w0", "w1"]
     fleet.account(LoadReleased(AssignmentId("r1", attempt=1)), now_ms=0.0)
     assert route(fleet, requests[2]).load_ms == pytest.approx(HISTORY_BYTES / 1.8e6, rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("interrupted", "allows_overtaking", "chosen"),
+    [(True, True, "standby"), (True, False, "other"), (False, True, "other")],
+)
+def test_only_a_stream_that_overtakes_goes_to_a_standby_with_queued_prefills(
+    interrupted: bool, allows_overtaking: bool, chosen: str
+) -> None:
+    held = (held_objects(Tier.RAM, GROUP, *hash_prompt(MODEL, REQUEST).chain.chunks),)
+    load = Load(active=1, queue_ms=9_000, pages=Pages(total=26_000, free=26_000))
+    standby = worker("standby", s3=2.0, held=held, load=load, allows_overtaking=allows_overtaking)
+    standby = replace(standby, tiers=(*standby.tiers, TierCost(Tier.RAM, latency_ms=0.1, bytes_per_ms=1e9)))
+    other = worker("other", s3=2.0, active=1, allows_overtaking=allows_overtaking)
+    best = route(fleet_of(standby, other), replace(REQUEST, output_start=65_000, interrupted=interrupted))
+    assert best.worker == chosen
+    if chosen == "standby":
+        assert best.tier is Tier.RAM and best.ttft_ms < 1_000
+
+
+def test_an_interrupted_streams_loading_counts_twice() -> None:
+    def interference_ms(*, interrupted: bool) -> tuple[float, float]:
+        best = route(fleet_of(worker(s3=4.0, allows_overtaking=True)), replace(REQUEST, interrupted=interrupted))
+        assert best.tier is Tier.OBJECT
+        return best.interference_ms, best.load_ms
+
+    new_ms, load_ms = interference_ms(interrupted=False)
+    assert interference_ms(interrupted=True) == pytest.approx((new_ms + load_ms, load_ms))

@@ -289,6 +289,15 @@ def test_long_prompts_of_one_tenant_do_not_fill_the_engines_prefill_queue() -> N
     assert device.started[5:] == [heavy[2]]
 
 
+def test_a_stream_that_overtakes_reaches_the_engine_behind_its_tenants_long_prompts() -> None:
+    device = Device(lanes=256)
+    heavy = [device.offer("a", prompt=100_000, tokens=(number,) * 100_000) for number in range(3)]
+    device.offer("a", prompt=500, tokens=(3,) * 500)
+    device.offer("a", prompt=5_000, tokens=(4,) * 5_000, interrupted=True)
+    stream = device.offer("a", prompt=500, tokens=(5,) * 500, interrupted=True)
+    assert device.started == [*heavy[:2], stream]
+
+
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 4)), max_size=30), st.integers(1, 6), st.booleans())
 def test_every_answer_ends_although_preempted_ones_return_at_once(

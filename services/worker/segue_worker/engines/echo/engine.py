@@ -43,7 +43,14 @@ from segue_worker.engines.base import (
 from segue_worker.engines.echo.model import LAYOUT, echo_logprobs, echo_model, echo_prompt_logprobs, echo_tokens
 from segue_worker.engines.paged.engine import PagedEngine
 from segue_worker.engines.paged.job import Job
-from segue_worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
+from segue_worker.engines.paged.scheduler import (
+    Batch,
+    BatchLimits,
+    LaneView,
+    free_lanes,
+    schedule,
+    steps_until_free_lane,
+)
 from segue_worker.paging.tables import GroupPages
 from segue_worker.read_cost import CostMeter, ReadCost
 from segue_worker.settings import WorkerSettings
@@ -56,7 +63,7 @@ _VOCAB_SIZE = 262_144  # Large enough for the token ids of common tokenizers.
 
 @dataclass(slots=True)
 class _Lane(LaneView):
-    """A running job. The scheduler reads the inherited fields: `lane` (its index), `pending` and `admission_order`.
+    """A running job. The scheduler reads the inherited fields.
 
     Attributes:
         pending: Tokens to compute before the next one is generated: the rest of the prompt, or 1 during decode.
@@ -183,8 +190,8 @@ class EchoEngine(PagedEngine):
             if self._closing:
                 return
 
-            prompt_lengths = [len(job.request.tokens) for job in self._waiting]
-            batch = schedule(self._lanes.values(), prompt_lengths, limits)
+            self._fill_lanes()
+            batch = schedule(self._lanes.values(), limits)
             # A job that has used up its reservation keeps its lane, but sits out the step.
             batch = replace(batch, decodes=tuple(filter(self._has_capacity, batch.decodes)))
             if not batch.decodes and not batch.prefills:
@@ -192,17 +199,11 @@ class EchoEngine(PagedEngine):
                 await self._wakeup.wait()
                 continue
 
-            started = [self._start_next_job(index) for index in batch.newly_filled]
-            self._emit(started)
             self._emit(await self._step(batch))
 
     def _has_capacity(self, index: int) -> bool:
         """Return whether a lane's reservation covers its next token."""
-        lane = self._lanes.get(index)
-        if lane is None:
-            # A waiting job with a prompt of one token is about to take this lane, and `schedule` lists that token as a
-            # decode. A reservation always covers the prompt.
-            return True
+        lane = self._lanes[index]
         return lane.computed < lane.job.pages.max_end
 
     def _end_aborted_jobs(self) -> None:
@@ -214,14 +215,21 @@ class EchoEngine(PagedEngine):
         self._waiting = deque(job for job in self._waiting if job.assignment not in ended)
         self._emit([JobEnded(assignment, cancelled=True) for assignment in ended])
 
+    def _fill_lanes(self) -> None:
+        if self._waiting:
+            indices = free_lanes(self._lanes, self._info.lanes)[: len(self._waiting)]
+            self._emit([self._start_next_job(index) for index in indices])
+
     def _start_next_job(self, index: int) -> JobStarted:
         """Move the oldest waiting job into the free lane `index`."""
         job = self._waiting.popleft()
         start = job.pages.begin().start
+        pending = len(job.request.tokens) - start
         self._lanes[index] = _Lane(
             lane=index,
-            pending=len(job.request.tokens) - start,
+            pending=pending,
             admission_order=next(self._admission_order),
+            overtakes=job.request.overtakes(pending, self._info.max_num_batched_tokens),
             job=job,
             output=echo_tokens(job.request),
             start=start,
@@ -231,9 +239,7 @@ class EchoEngine(PagedEngine):
 
     async def _step(self, batch: Batch) -> list[EngineEvent]:
         """Map the batch's pages, sleep in place of the forward pass, and advance its lanes."""
-        tokens_by_lane = dict.fromkeys(batch.decodes, 1)
-        # The batch was planned for whole prompts, before their cached prefixes were known.
-        tokens_by_lane |= {index: min(tokens, self._lanes[index].pending) for index, tokens in batch.prefills}
+        tokens_by_lane = dict.fromkeys(batch.decodes, 1) | dict(batch.prefills)
         for index, tokens in tokens_by_lane.items():
             lane = self._lanes[index]
             lane.job.pages.prepare(lane.computed + tokens)

@@ -3,28 +3,27 @@
 The step loops of the native and echo engines call `schedule` before each step. A lane is a place in the batch, which a
 job keeps until it ends. The rules are:
 
-1. Waiting jobs take the free lanes in order of submission, which the worker has already made fair.
-2. Every decoding job gets one token.
-3. Prefilling jobs use the rest of the token budget in order of admission, so a long prompt spans several steps.
-   While other jobs decode, the engine may lower that budget to keep their tokens flowing.
+1. Every decoding job gets one token.
+2. Prefilling jobs use the rest of the token budget in order of admission, which the worker has already made fair. A
+   long prompt thus spans several steps. While other jobs decode, the engine may lower that budget to keep their tokens
+   flowing.
+3. While a job that overtakes (`GenerationRequest.overtakes`) prefills, the other prompts sit out.
 
-With three lanes and 100 tokens per step, one job decoding, one with 60 prompt tokens left, and two jobs waiting:
+With 100 tokens per step, one job decoding, and two with 60 and 500 prompt tokens left:
 
-    >>> running = [LaneView(lane=0, pending=1, admission_order=0), LaneView(lane=2, pending=60, admission_order=1)]
-    >>> batch = schedule(running, waiting=[500, 20], limits=BatchLimits(lanes=3, tokens=100))
-    >>> batch.newly_filled, batch.decodes
-    ((1,), (0,))
-    >>> batch.prefills
-    (Prefill(lane=2, tokens=60), Prefill(lane=1, tokens=39))
+    >>> lanes = [LaneView(0, pending=1, admission_order=0), LaneView(2, pending=60, admission_order=1)]
+    >>> lanes.append(LaneView(1, pending=500, admission_order=2))
+    >>> schedule(lanes, BatchLimits(lanes=3, tokens=100))
+    Batch(decodes=(0,), prefills=(Prefill(lane=2, tokens=60), Prefill(lane=1, tokens=39)))
 
-The budget exceeds the number of lanes, so decode is never skipped and the oldest prompt always advances. This follows
-Orca (Yu et al., OSDI 2022) and the chunked prefill of Sarathi-Serve (Agrawal et al., OSDI 2024).
+The budget exceeds the number of lanes, so decode is never skipped and a prompt always advances. This follows Orca
+(Yu et al., OSDI 2022) and the chunked prefill of Sarathi-Serve (Agrawal et al., OSDI 2024).
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from heapq import heapify, heapreplace
 from typing import NamedTuple
 
@@ -52,11 +51,13 @@ class LaneView:
     Attributes:
         pending: Tokens that its job must compute before it can sample. 1 means that it is decoding.
         admission_order: Lower for jobs that got their lanes earlier.
+        overtakes: Whether its job overtakes other prompts.
     """
 
     lane: int
     pending: int
     admission_order: int
+    overtakes: bool = field(default=False, kw_only=True)
 
 
 class Prefill(NamedTuple):
@@ -71,51 +72,37 @@ class Batch:
     """The work of one step.
 
     Attributes:
-        newly_filled: The lanes that the first waiting jobs take, in queue order.
         decodes: The lanes that compute one token.
         prefills: The prompts that advance, oldest first.
     """
 
-    newly_filled: tuple[int, ...]
     decodes: tuple[int, ...]
     prefills: tuple[Prefill, ...]
 
 
-def schedule(
-    lanes: Collection[LaneView], waiting: Sequence[int], limits: BatchLimits, prefill_beside_decode: int | None = None
-) -> Batch:
+def schedule(lanes: Collection[LaneView], limits: BatchLimits, prefill_beside_decode: int | None = None) -> Batch:
     """Plan the next step.
 
     Args:
         lanes: The occupied lanes.
-        waiting: The prefill length of each queued job, oldest first.
         limits: The size of a step.
         prefill_beside_decode: A further, positive limit on prompt tokens, which applies if the step also decodes.
     """
-    # 1. Waiting jobs take the free lanes, and rank behind all running jobs.
-    free = free_lanes({view.lane for view in lanes}, limits.lanes)
-    newly_filled = tuple(free[: len(waiting)])
-    next_order = max((view.admission_order for view in lanes), default=-1) + 1
-    views = list(lanes)
-    for place, lane in enumerate(newly_filled):
-        views.append(LaneView(lane, pending=waiting[place], admission_order=next_order + place))
-
-    # 2. Every decoding job gets its token.
-    decodes = tuple(sorted(view.lane for view in views if view.pending == 1))
+    decodes = tuple(sorted(view.lane for view in lanes if view.pending == 1))
     budget = limits.tokens - len(decodes)
     if decodes and prefill_beside_decode is not None:
         budget = min(budget, prefill_beside_decode)
 
-    # 3. Prompts get the rest of the budget, oldest first.
-    prefilling = [view for view in views if view.pending > 1]
+    prefilling = [view for view in lanes if view.pending > 1]
+    overtaking = [view for view in prefilling if view.overtakes]
     prefills: list[Prefill] = []
-    for view in sorted(prefilling, key=lambda view: view.admission_order):
+    for view in sorted(overtaking or prefilling, key=lambda view: view.admission_order):
         if budget == 0:
             break
         tokens = min(view.pending, budget)
         prefills.append(Prefill(view.lane, tokens))
         budget -= tokens
-    return Batch(newly_filled, decodes, tuple(prefills))
+    return Batch(decodes, tuple(prefills))
 
 
 def free_lanes(occupied: Container[int], lanes: int) -> list[int]:

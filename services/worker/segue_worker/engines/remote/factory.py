@@ -155,4 +155,5 @@ def _describe(
         folder=folder,
         non_preemptible_features=tuple(non_preemptible_features),
         ranks=capabilities.ranks,
+        allows_overtaking=False,
     )

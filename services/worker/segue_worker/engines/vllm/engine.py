@@ -374,7 +374,7 @@ class VllmEngine(Engine):
     def _send_submit(self, job: Job) -> None:
         job.advance(JobStage.QUEUED)
         job.known_to_host = True
-        self._host.send(job.submit_command())
+        self._host.send(job.submit_command(self._costs.step_tokens))
 
     def _extend_pinned_prefix(self, job: Job, spans: Sequence[ImageSpan]) -> None:
         """Pin the prefix that other jobs have cached meanwhile and raise `job.computed`, if that saves an image."""

@@ -185,7 +185,7 @@ class Job:
         window_ends = (other.start, *other.window_positions())
         return max((end for end in window_ends if reached <= end <= common), default=0)
 
-    def submit_command(self) -> protocol.Submit:
+    def submit_command(self, step_tokens: int) -> protocol.Submit:
         request = self.request
         return protocol.Submit(
             job=self.id,
@@ -200,4 +200,5 @@ class Job:
             keys=tuple(self.keys),
             output_tokens=self.output_tokens,
             pinned_tokens=self.computed,
+            overtakes=request.overtakes(len(request.tokens) - self.computed, step_tokens),
         )

@@ -31,6 +31,7 @@ async def test_the_url_alone_is_enough(server: ScriptedServer, folder: Path) -> 
     info = await describe(server.url + "/v1/")
     assert (info.served_model_name, info.folder, info.model.max_context, info.lanes) == ("served", folder, 200_000, 256)
     assert info.non_preemptible_features == ("grammar", "penalties")
+    assert not info.allows_overtaking
 
 
 async def test_equal_servers_share_a_fingerprint_and_other_names_do_not(server: ScriptedServer, folder: Path) -> None:

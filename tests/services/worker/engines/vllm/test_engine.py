@@ -14,7 +14,7 @@ from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import AdmissionError, JobEnded, PrefillFinished
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, Run, StoredObjects, prompt
-from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, sampled, scripted
+from tests.services.worker.engines.vllm.scripted_host import PAGE, STEP_TOKENS, ScriptedHost, sampled, scripted
 from tests.services.worker.harness import assert_no_pages_in_use, stored_chain
 from tests.support.polling import until
 
@@ -61,6 +61,24 @@ async def test_blocks_stay_reserved_until_the_host_has_released_them() -> None:
         await host.report(protocol.Released(job))
         await driver.finish(run)
         assert_no_pages_in_use(driver.engine)
+
+
+@pytest.mark.parametrize(
+    ("fields", "tokens", "overtakes"),
+    [
+        pytest.param({"interrupted": True}, STEP_TOKENS, True, id="a stream"),
+        pytest.param({"interrupted": True}, STEP_TOKENS + 1, False, id="a stream with more than a step to prefill"),
+        pytest.param({"interrupted": True, "prefetch": True}, 100, False, id="a prefetch"),
+        pytest.param({"interrupted": True, "priority": 1}, 100, False, id="background work"),
+        pytest.param({}, 100, False, id="a later slice"),
+    ],
+)
+async def test_only_an_interrupted_stream_with_a_short_prefill_overtakes(
+    fields: dict[str, int], tokens: int, overtakes: bool
+) -> None:
+    async with scripted() as (driver, host):
+        driver.submit(driver.reserve(prompt(tokens), output_start=50, **fields))
+        assert (await host.take(protocol.Submit)).overtakes is overtakes
 
 
 async def test_an_eviction_gets_no_reason_that_vllm_has_not_given() -> None:

@@ -45,12 +45,21 @@ class Lane:
     """
 
     def __init__(
-        self, index: int, job: Job, sampler: Sampler, grammar: Grammar | None, admission_order: int, start: int
+        self,
+        index: int,
+        job: Job,
+        sampler: Sampler,
+        grammar: Grammar | None,
+        admission_order: int,
+        start: int,
+        *,
+        overtakes: bool,
     ) -> None:
         self.index = index
         self.job = job
         self._sampler = sampler
         self._admission_order = admission_order
+        self._overtakes = overtakes
         self.tokens = array("I", job.request.tokens.data)
         self.start = start
         self.computed = start
@@ -84,7 +93,7 @@ class Lane:
 
     def view(self) -> LaneView:
         """Describe the lane for the scheduler."""
-        return LaneView(self.index, self.pending, self._admission_order)
+        return LaneView(self.index, self.pending, self._admission_order, overtakes=self._overtakes)
 
     def next_span(self, count: int) -> TokenSpan:
         """Return the next `count` tokens to compute."""

@@ -353,7 +353,8 @@ class DeviceLoop:
             try:
                 grammar = self._start_grammar(job)
                 start = self._begin_prefill(job)
-                lane = Lane(index, job, sampler, grammar, next(self._admission_order), start)
+                overtakes = job.request.overtakes(len(job.request.tokens) - start, self._limits.tokens)
+                lane = Lane(index, job, sampler, grammar, next(self._admission_order), start, overtakes=overtakes)
             except Exception as error:
                 failures.append(self._remove_failed(job, error))
                 continue
@@ -448,7 +449,6 @@ class DeviceLoop:
         ready = [lane for lane in self._lanes.values() if lane.ready]
         return schedule(
             [lane.view() for lane in ready],
-            waiting=(),  # `_fill_lanes` has already placed the waiting jobs.
             limits=self._limits,
             prefill_beside_decode=_prefill_budget(self._costs, ready),
         )

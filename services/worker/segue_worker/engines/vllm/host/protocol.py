@@ -267,6 +267,7 @@ class Submit:
             them, the job waits for a `Grow`.
         pinned_tokens: The prefix that the worker has pinned or restored. If vLLM cannot reuse it after all, and would
             need an image that no `ImageFile` has brought, the job ends with an error that can be retried.
+        overtakes: Whether it goes before other prompts (`GenerationRequest.overtakes`).
     """
 
     job: int
@@ -281,6 +282,7 @@ class Submit:
     keys: Sequence[bytes] = field(default=(), repr=False)
     output_tokens: int | None = None
     pinned_tokens: int = 0
+    overtakes: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -99,7 +99,9 @@ class Translator:
         )
         self._validate(request)
 
-        job = JobRequest(request, _sampling_parameters(request, self._vocab), self._masks(request))
+        job = JobRequest(
+            request, _sampling_parameters(request, self._vocab), self._masks(request), overtakes=submit.overtakes
+        )
         job.speculates_on_v1 = self._speculates_on_v1
         job.reserved_tokens = job.input_tokens + reserved
         job.mm_features = prompt.features

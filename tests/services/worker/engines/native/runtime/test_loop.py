@@ -53,6 +53,26 @@ def test_cancel_takes_effect_before_the_next_step(tiny: ModelPair, harness: Harn
     assert harness.batches[first + 1] == [events[-1]], "nothing happens between the event and the end"
 
 
+@pytest.mark.parametrize("interrupted", [True, False])
+def test_an_interrupted_stream_overtakes_a_running_prefill(
+    tiny: ModelPair, harness: Harness, interrupted: bool
+) -> None:
+    prompts = {"long": tiny.prompt(600, seed=1), "stream": tiny.prompt(40, seed=2)}
+    stream = harness.job("stream", prompts["stream"], 3, output_start=30)
+    unsubmitted = [replace(stream, request=replace(stream.request, interrupted=interrupted))]
+
+    def submit_during_the_prefill(events: Sequence[EngineEvent]) -> None:
+        if unsubmitted and any(isinstance(event, PrefillProgress) for event in events):
+            harness.loop.submit(unsubmitted.pop())
+
+    harness.on_events = submit_during_the_prefill
+    harness.loop.submit(harness.job("long", prompts["long"], 3))
+    harness.finish(*prompts)
+    generated = [event for batch in harness.batches for event in batch if isinstance(event, TokensGenerated)]
+    assert generated[0].assignment == ("stream" if interrupted else "long")
+    assert all(tiny.max_logit_gap(tokens, harness.output(key)) < 1e-3 for key, tokens in prompts.items())
+
+
 def test_the_pages_of_a_cancelled_prefill_can_be_continued(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(400, seed=2)
     tables = harness.tables(450)

@@ -21,11 +21,11 @@ class Steps:
         self._in_flight: deque = deque()
         self._jobs = 0
 
-    def add(self, prompt: int, reserved: int, answer: int) -> JobRequest:
+    def add(self, prompt: int, reserved: int, answer: int, *, overtakes: bool = False) -> JobRequest:
         """Add a request. The arguments are its prompt, its reserved output and its whole output, in tokens."""
         self._jobs += 1
         generation = GenerationRequest(str(self._jobs), "", (self._jobs,) * prompt, prompt, answer)
-        request = JobRequest(generation, {"max_tokens": answer}, None)
+        request = JobRequest(generation, {"max_tokens": answer}, None, overtakes=overtakes)
         request.reserved_tokens = prompt + reserved
         self.core.pool.use_page_keys(request, bytes(32))
         self.core.add(request)
@@ -97,6 +97,7 @@ class BudgetTest(unittest.TestCase):
             requests = [
                 steps.add(prompt=rng.randint(1, 1_200), reserved=1, answer=rng.randint(2, 60)) for _ in range(30)
             ]
+            streams_left = 10 * (seed % 2)
             least_free = 110
             for _ in range(5_000):
                 requests = [request for request in requests if not request.is_finished()]
@@ -104,6 +105,9 @@ class BudgetTest(unittest.TestCase):
                     break
                 for request in steps.scheduler.running:
                     assert request.num_tokens + request.num_output_placeholders <= request.reserved_tokens
+                if streams_left and rng.random() < 0.1:
+                    streams_left -= 1
+                    requests.append(steps.add(prompt=rng.randint(1, 200), reserved=1, answer=9, overtakes=True))
                 held = [request for request in steps.scheduler.running if request.at_reservation_limit]
                 if len(held) == len(steps.scheduler.running) > 1 and steps.core.budget.unreserved_blocks() < 2:
                     steps.core.abort(int(held.pop().request_id))  # The worker would preempt it.
@@ -114,6 +118,34 @@ class BudgetTest(unittest.TestCase):
                 least_free = min(least_free, steps.core.pool.free_blocks)
             steps.run(2)
             assert (requests, steps.core.pool.free_blocks) == ([], 110) and least_free < 10, (seed, least_free)
+
+
+class OvertakingTest(unittest.TestCase):
+    def test_streams_overtake_a_running_prefill_and_go_on_decoding_beside_it(self) -> None:
+        steps = Steps(blocks=200)
+        steps.scheduler.max_num_scheduled_tokens = 256
+        long_prompt = steps.add(prompt=2_000, reserved=1, answer=1)
+        steps.run()
+        queued_prompt = steps.add(prompt=100, reserved=1, answer=1)
+        streams = [steps.add(prompt=200, reserved=9, answer=9, overtakes=True) for _ in range(3)]
+        steps.run(2)
+        assert [stream.num_computed_tokens for stream in streams] == [201, 200, 111]
+        assert (long_prompt.num_computed_tokens, queued_prompt.num_computed_tokens) == (256, 0)
+
+        steps.run(4)
+        assert [stream.num_output_tokens for stream in streams] == [5, 4, 3]
+        assert 4 * 256 < long_prompt.num_computed_tokens < 5 * 256
+
+    def test_a_stream_that_cannot_start_costs_a_prefill_only_one_step(self) -> None:
+        steps = Steps(blocks=33)
+        steps.scheduler.max_num_scheduled_tokens = 256
+        long_prompt = steps.add(prompt=1_024, reserved=1, answer=1)
+        steps.run()
+        stream = steps.add(prompt=100, reserved=9, answer=9, overtakes=True)
+        steps.run(2)
+        assert (long_prompt.num_computed_tokens, stream.num_computed_tokens) == (2 * 256, 0)
+        steps.run(30)
+        assert stream.is_finished()
 
 
 if __name__ == "__main__":

@@ -161,6 +161,22 @@ def test_any_number_of_copies_begin_and_end_during_one_step(host: Host) -> None:
     assert [len(copied.groups) for copied in host.events(protocol.Copied)] == [2] * 128
 
 
+def test_a_job_that_overtakes_ends_before_a_running_prefill_and_changes_no_token(host: Host) -> None:
+    expected = [answer(host, submit(host, prompt(length), new_tokens=3)) for length in (1_500, 50)]
+    clear_cache(host)
+    host.hold_steps.touch()
+    long_job = submit(host, prompt(1_500), new_tokens=3)
+    host.wait(protocol.Started, job=long_job)
+    stream = next(job_ids)
+    host.send(protocol.Submit(stream, ROOT, prompt(50), output_start=50, max_new_tokens=3, overtakes=True))
+    host.send(protocol.Release(stream))
+    host.ask(capture(host, prompt(256)), protocol.Copied)  # The host has read the commands before this one.
+    host.hold_steps.unlink()
+
+    assert [answer(host, long_job), answer(host, stream)] == expected
+    assert [output.job for output in host.events(Output)][-6:] == [stream] * 3 + [long_job] * 3
+
+
 def test_generated_pages_are_cached_for_their_own_tenant_only(host: Host) -> None:
     tokens = prompt(50) + answer(host, submit(host, prompt(50), new_tokens=15))
     assert host.resident == {(group, key) for group, keys in pages(host, tokens, 0).items() for key in keys}

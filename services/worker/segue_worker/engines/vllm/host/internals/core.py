@@ -13,7 +13,7 @@ One step goes through these calls. The server passes the lock and the `on_...` c
 With async scheduling, the output is that of the previous step. Most methods of the connector and the scheduler override
 vLLM's. The decorator `overrides` fails at import if vLLM lacks one of them, except for the new names in `adds`.
 
-The scheduler adds three rules to vLLM's own:
+The scheduler adds four rules to vLLM's own:
 
 - A request generates only the tokens that the worker has reserved, and then waits for its reservation to grow.
   `BlockBudget` lets it start (`fits`) or grow (`grant_growth`) only if the blocks suffice. The budget caches sums over
@@ -21,6 +21,7 @@ The scheduler adds three rules to vLLM's own:
 - A prefill stops before an image that is not preprocessed yet. Another thread does that work, and `request.images`
   tracks its progress.
 - In a recurrent model, a prefill step ends at each position whose state the worker will store.
+- A request that `overtakes` goes before the running prefills too. vLLM's priorities order only the waiting requests.
 """
 
 from __future__ import annotations
@@ -112,16 +113,30 @@ class _StepObserver(NamedTuple):
     on_done: Callable[[Mapping[int, StepOutput], Sequence[int]], None]
 
 
-@overrides(adds=("preemptions", "draft_tokens", "accepted_tokens", "_scheduled_range"))
+@overrides(
+    adds=(
+        "preemptions",
+        "draft_tokens",
+        "accepted_tokens",
+        "overtaking_steps",
+        "_is_overtaking",
+        "_order_requests",
+        "_scheduled_range",
+    )
+)
 class HostScheduler(Scheduler):  # type: ignore[misc]
     """vLLM's scheduler, which also keeps to the block budget and reports each step. `Core` sets it up."""
 
     core: Core
     observer: _StepObserver
     preemptions = draft_tokens = accepted_tokens = 0  # Totals since startup.
+    # Each request that overtakes adds one step for itself. The prefills thus go on even if it cannot start.
+    overtaking_steps = 0
+    _is_overtaking = False  # Whether the step that is being scheduled is one of those.
 
     def schedule(self, *args: Any) -> Any:
         with self.observer.lock:
+            self._order_requests()
             self.core.budget.invalidate()
             self.core.budget.grant_growth()
             step = super().schedule(*args)
@@ -166,8 +181,24 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
         self.draft_tokens += num_draft_tokens
         self.accepted_tokens += num_accepted_tokens
 
+    def _order_requests(self) -> None:
+        """Prepare a step. vLLM spends its tokens on the running requests in order, and only then starts others."""
+        next_overtakes = bool(self.waiting) and self.waiting.peek_request().overtakes
+        self._is_overtaking = next_overtakes and self.overtaking_steps > 0
+        self.overtaking_steps = self.overtaking_steps - 1 if self._is_overtaking else 0
+
+        def can_be_overtaken(request: Any) -> bool:
+            return bool(request.is_prefill_chunk and not request.overtakes)
+
+        # A long prefill takes all remaining tokens, so a request that has started after it must not stay behind it.
+        self.running.sort(key=can_be_overtaken)
+        for request in self.running:
+            request.is_overtaken = self._is_overtaking and can_be_overtaken(request)
+
     def _handle_blocked_waiting_request(self, request: Any) -> bool:
         """Return whether a waiting request may start in this step. Despite the name, vLLM asks this for each one."""
+        if self._is_overtaking and not request.overtakes:
+            return False
         if request.images and request.images.is_blocked():  # Its next image is not preprocessed yet.
             return False
         # The budget is checked here, because vLLM would ignore a connector's delay of a request with prompt logprobs.
@@ -299,6 +330,8 @@ class Core:
     def add(self, request: Any, shared_tokens: int = 0) -> None:
         """Queue a request. Other workers have computed its first `shared_tokens` too."""
         request.shared_tokens = shared_tokens
+        if request.overtakes:
+            self.scheduler.overtaking_steps += 1
         self.engine.add_request(request)
 
     def abort(self, job: int) -> bool:

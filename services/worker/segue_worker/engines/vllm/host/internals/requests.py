@@ -42,14 +42,24 @@ class JobRequest(Request):  # type: ignore[misc]
         reserved_tokens: The length at which it waits for its reservation to grow.
         masks: Computes the masks of its grammar, or None without a grammar. `masks.is_slow` becomes true once they have
             delayed the batch too much.
+        overtakes: Whether it goes before other prompts.
+        is_overtaken: Whether its prefill sits out the step that is being scheduled.
     """
 
     block_tables: Sequence[Sequence[int]] = ()  # The block ids of each cache group, once it has finished.
     images: JobImages | None = None
+    is_overtaken = False
     speculates_on_v1 = False  # Whether its engine uses speculative decoding on V1. `host.sampling` sets this.
     _drafts: list[int]  # vLLM's constructor sets this, through `spec_token_ids`.
 
-    def __init__(self, request: GenerationRequest, parameters: Mapping[str, Any], masks: JobMasks | None) -> None:
+    def __init__(
+        self,
+        request: GenerationRequest,
+        parameters: Mapping[str, Any],
+        masks: JobMasks | None,
+        *,
+        overtakes: bool = False,
+    ) -> None:
         prompt = request.tokens[: request.output_start].tolist()
         output = list(request.tokens[request.output_start :])
         # vLLM asks for masks only if a request has structured output. Its own backend never sees this grammar.
@@ -62,12 +72,15 @@ class JobRequest(Request):  # type: ignore[misc]
         # The worker has already ordered the requests fairly. A client's priority is not used, as it would overtake
         # other tenants. Only a resumed stream goes first, so that it need not wait for the queued prompts.
         priority = 0 if request.resumed else 1
+        if overtakes:
+            priority = -1
         super().__init__(request.request_id, prompt, params, None, priority=priority, reasoning_ended=True)
         self.append_output_token_ids(output)
         self.input_tokens = len(request.tokens)
         self._final_tokens = len(prompt) + self.max_tokens
         self.reserved_tokens = self._final_tokens
         self.prefill_stats = None  # With these, the scheduler asserts that no output token is cached.
+        self.overtakes = overtakes
         self.masks = masks
         if masks:
             self.structured_output_request.grammar = masks.compiled()
@@ -95,8 +108,8 @@ class JobRequest(Request):  # type: ignore[misc]
 
     @property
     def next_decode_eligible_step(self) -> float:
-        """vLLM skips a running request until this step. Infinity makes it wait for growth or for its grammar mask."""
-        if self._reserved_tokens_left < 1:
+        """vLLM skips a running request until this step. Infinity makes it sit out, as for growth or a grammar mask."""
+        if self.is_overtaken or self._reserved_tokens_left < 1:
             return math.inf
         ready = self.masks is None or self.masks.can_join_step(token_pending=self.num_output_placeholders > 0)
         return 0 if ready else math.inf
