@@ -235,14 +235,18 @@ class GenerationRequest:
         """Whether the request is background work, which yields to its tenant's other requests."""
         return self.priority > 0
 
+    @property
+    def client_is_waiting(self) -> bool:
+        """Whether this resumes an interactive stream that has stalled in the middle of its answer."""
+        return self.interrupted and not self.prefetch and not self.is_background
+
     def overtakes(self, prefill_tokens: int, step_tokens: int) -> bool:
         """Return whether an engine computes this request before other prompts, even those that it has begun.
 
         A restored stream has only a few tokens left to prefill, and would otherwise wait for seconds behind a long
-        prompt. It overtakes if those `prefill_tokens` fit one step, which is thus the most that any tenant loses.
+        prompt. It overtakes if those `prefill_tokens` fit one step, so each such stream delays the others by no more.
         """
-        client_is_waiting = self.interrupted and not self.prefetch and not self.is_background
-        return client_is_waiting and prefill_tokens <= step_tokens
+        return self.client_is_waiting and prefill_tokens <= step_tokens
 
     def initial_reserved_tokens(self, growth_tokens: int = GROWTH_TOKENS) -> int:
         """Return the number of output tokens for which a worker reserves KV cache when it accepts the request."""
@@ -347,6 +351,8 @@ class Candidate:
     Loading overlaps with queueing, so the predicted time to first token is:
 
         ttft_ms = max(queue_ms, load_ms) + restore_ms + compute_tokens * prefill_ms_per_token + first_token_ms
+
+    A stream that overtakes (`GenerationRequest.overtakes`) waits for at most half a step of `queue_ms`.
     """
 
     worker: str

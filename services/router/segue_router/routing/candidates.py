@@ -12,7 +12,7 @@ from segue_router.routing.filters import FilterContext, can_allocate
 from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import NO_PREFIX, Prefix
 from segue_router.routing.restore import OfferChains, Restore, possible_restores
-from segue_router.routing.score import LongestPrefix, WorkerTerms, overtaking_terms, predict_ttft_ms, score
+from segue_router.routing.score import LongestPrefix, WorkerTerms, predict_ttft_ms, score
 
 _MIN_FIRST_STEP_SHARE = 0.1  # A negative overhead never removes the whole first decode step.
 
@@ -174,8 +174,7 @@ class Scorer:
         if unused_tokens > 0:  # They are on this device anyway, so they are neither charged nor credited as a copy.
             longest = longest._replace(device_tokens=longest.device_tokens - unused_tokens, uses=1)
         compute_tokens = match.prompt_tokens - prefix.tokens
-        if heartbeat.allows_overtaking and match.request.overtakes(compute_tokens, heartbeat.max_num_batched_tokens):
-            terms = overtaking_terms(terms)
+        can_overtake = heartbeat.allows_overtaking and view.batch_size < heartbeat.lanes  # It still needs a free lane.
         scored = score(
             terms,
             longest,
@@ -185,6 +184,7 @@ class Scorer:
             first_token_ms=first_token_ms,
             load_ms=load_ms,
             restore_ms=restore_ms,
+            overtakes=can_overtake and match.request.overtakes(compute_tokens, heartbeat.max_num_batched_tokens),
         )
         return Candidate(
             worker=view.worker,

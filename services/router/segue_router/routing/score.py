@@ -17,7 +17,7 @@ Code that runs for every worker compares with `if`, because `min` and `max` are 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median_high
 from typing import NamedTuple
 
@@ -40,6 +40,11 @@ _FULL_COPY_PRICE_BATCH_SIZE = 4
 
 In an emptier fleet it costs less, because it displaces fewer prefixes that are in demand.
 """
+_INTERRUPTED_DECODE_WEIGHT = 0.5
+"""The decode term counts this much for a stream whose client is waiting, which favors a worker with a standby copy.
+
+A lost worker's streams restore all at once and through several routers, so they take about twice the predicted time.
+"""
 _DEVICE_TOLERANCE = 0.5
 """Workers whose speed is within this fraction of the median are assumed to decode equally fast.
 
@@ -61,7 +66,6 @@ class WorkerTerms:
         recompute_ms_per_token: The further interference for prefilling a token that is cached somewhere. Such work
             takes capacity from the whole fleet, so it counts as stalling a mean batch, even on an idle worker.
         copy_ms_per_token: The price of each token that another device already has.
-        load_interference_factor: The interference for each ms of loading.
     """
 
     view: WorkerView
@@ -72,7 +76,6 @@ class WorkerTerms:
     interference_factor: float
     recompute_ms_per_token: float
     copy_ms_per_token: float
-    load_interference_factor: float = 0.0
 
 
 class LongestPrefix(NamedTuple):
@@ -103,6 +106,7 @@ def score(
     first_token_ms: float,
     load_ms: float = 0.0,
     restore_ms: float = 0.0,
+    overtakes: bool = False,
 ) -> Score:
     """Score a prompt on one worker. `predict_ttft_ms` describes the times.
 
@@ -113,12 +117,18 @@ def score(
 
     A prefix that many requests share repays its copy. They therefore divide its price, and also the time that making it
     adds to the other terms. The copy term is then negative.
+
+    A stream that `overtakes` the worker's prefills waits only for the rest of the current step.
     """
     rate = terms.prefill_ms_per_token
     factor = terms.interference_factor
     compute_tokens = prompt_tokens - cached_tokens
-    ttft_ms = predict_ttft_ms(terms.queue_ms, load_ms, restore_ms, compute_tokens, rate, first_token_ms)
-    interference_ms = factor * (restore_ms + compute_tokens * rate) + terms.load_interference_factor * load_ms
+    queue_ms = terms.queue_ms
+    if overtakes:
+        full_step_ms = terms.view.step_ms + terms.view.heartbeat.max_num_batched_tokens * rate
+        queue_ms = min(queue_ms, full_step_ms / 2)
+    ttft_ms = predict_ttft_ms(queue_ms, load_ms, restore_ms, compute_tokens, rate, first_token_ms)
+    interference_ms = factor * (restore_ms + compute_tokens * rate)
     if cached_tokens < longest.tokens:
         interference_ms += (longest.tokens - cached_tokens) * terms.recompute_ms_per_token
 
@@ -129,7 +139,7 @@ def score(
         making_ms = prefilled_tokens * ((1 + factor) * rate + terms.recompute_ms_per_token)
         if cached_tokens > resident_tokens:
             share_of_restore = min(1.0, copied_tokens / (cached_tokens - resident_tokens))
-            making_ms += share_of_restore * (max(0.0, load_ms - terms.queue_ms) + (1 + factor) * restore_ms)
+            making_ms += share_of_restore * (max(0.0, load_ms - queue_ms) + (1 + factor) * restore_ms)
         copy_ms = (copy_ms + making_ms) / longest.uses - making_ms
     return Score(ttft_ms, terms.decode_ms, interference_ms, copy_ms)
 
@@ -164,21 +174,12 @@ def predict_ttft_ms(
     return wait_ms + restore_ms + compute_tokens * prefill_ms_per_token + first_token_ms
 
 
-def overtaking_terms(terms: WorkerTerms) -> WorkerTerms:
-    """Adapt a worker's terms to an interrupted stream that overtakes its prefills (`GenerationRequest.overtakes`).
-
-    The stream waits only for the rest of the current step. Its loading counts once more, because the other streams of
-    its lost worker need the network at the same moment. Both favor a worker that has a standby copy, even a busy one.
-    """
-    view = terms.view
-    full_step_ms = view.step_ms + view.heartbeat.max_num_batched_tokens * terms.prefill_ms_per_token
-    return replace(terms, queue_ms=min(terms.queue_ms, full_step_ms / 2), load_interference_factor=1.0)
-
-
 def worker_terms(
     views: Sequence[WorkerView], request: GenerationRequest, decode_steps: float, now_ms: float
 ) -> list[WorkerTerms]:
     """Compute each worker's terms for a request that is expected to take `decode_steps`. `views` must not be empty."""
+    if request.client_is_waiting:
+        decode_steps *= _INTERRUPTED_DECODE_WEIGHT
     prompt_tokens = len(request.tokens)
     reported = [view.costs.prefill_ms_per_token(prompt_tokens) for view in views]
     corrected = [rate * view.costs.prefill_correction for view, rate in zip(views, reported, strict=True)]

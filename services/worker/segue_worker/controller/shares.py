@@ -536,8 +536,7 @@ class TenantShares:
 
         victims = self._victims_by_share(claimant, resource, shortfall)
         # An interrupted stream may displace prefetches even without a claim, because its client is waiting.
-        client_is_waiting = request.interrupted and not request.is_background
-        outranks_prefetches = client_is_waiting and resource is not Resource.LANES
+        outranks_prefetches = request.client_is_waiting and resource is not Resource.LANES
         if victims or outranks_prefetches:
             # If prefetches alone free enough, they replace the victims.
             return self._prefetch_victims(resource, shortfall) or victims

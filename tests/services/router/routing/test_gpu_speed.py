@@ -121,29 +121,44 @@ def test_restores_are_spread_over_the_survivors_links() -> None:
     assert route(fleet, requests[2]).load_ms == pytest.approx(HISTORY_BYTES / 1.8e6, rel=0.02)
 
 
+STREAM = replace(REQUEST, output_start=65_000, max_new_tokens=1_000, interrupted=True)
+
+
+def standby(load: Load, *, allows_overtaking: bool = True) -> Heartbeat:
+    """Build the heartbeat of a worker with eight lanes, whose RAM has the chunks of `STREAM`."""
+    held = (held_objects(Tier.RAM, GROUP, *hash_prompt(MODEL, STREAM).chain.chunks),)
+    load = replace(load, pages=Pages(total=26_000, free=26_000))
+    result = worker("standby", s3=2.0, held=held, load=load, lanes=8, allows_overtaking=allows_overtaking)
+    return replace(result, tiers=(*result.tiers, TierCost(Tier.RAM, latency_ms=0.1, bytes_per_ms=1e9)))
+
+
+def test_a_stream_goes_to_its_standby_although_prefills_are_queued_there() -> None:
+    best = route(fleet_of(standby(Load(active=1, queue_ms=9_000)), worker(s3=2.0, allows_overtaking=True)), STREAM)
+    assert (best.worker, best.tier) == ("standby", Tier.RAM) and best.ttft_ms < 1_000
+    assert best.queue_ms == 9_000, "a prefill in place of the restore would wait that long"
+
+
 @pytest.mark.parametrize(
-    ("interrupted", "allows_overtaking", "chosen"),
-    [(True, True, "standby"), (True, False, "other"), (False, True, "other")],
+    ("generation", "busy_standby"),
+    [
+        pytest.param(REQUEST, standby(Load(active=1, queue_ms=9_000)), id="a new turn"),
+        pytest.param(STREAM, standby(Load(active=8, queue_ms=9_000)), id="no free lane"),
+        pytest.param(STREAM, standby(Load(active=1, queue_ms=9_000), allows_overtaking=False), id="no overtaking"),
+    ],
 )
-def test_only_a_stream_that_overtakes_goes_to_a_standby_with_queued_prefills(
-    interrupted: bool, allows_overtaking: bool, chosen: str
+def test_a_request_that_cannot_overtake_avoids_the_queue(
+    generation: GenerationRequest, busy_standby: Heartbeat
 ) -> None:
-    held = (held_objects(Tier.RAM, GROUP, *hash_prompt(MODEL, REQUEST).chain.chunks),)
-    load = Load(active=1, queue_ms=9_000, pages=Pages(total=26_000, free=26_000))
-    standby = worker("standby", s3=2.0, held=held, load=load, allows_overtaking=allows_overtaking)
-    standby = replace(standby, tiers=(*standby.tiers, TierCost(Tier.RAM, latency_ms=0.1, bytes_per_ms=1e9)))
-    other = worker("other", s3=2.0, active=1, allows_overtaking=allows_overtaking)
-    best = route(fleet_of(standby, other), replace(REQUEST, output_start=65_000, interrupted=interrupted))
-    assert best.worker == chosen
-    if chosen == "standby":
-        assert best.tier is Tier.RAM and best.ttft_ms < 1_000
+    assert route(fleet_of(busy_standby, worker(s3=2.0, allows_overtaking=True)), generation).worker == "w"
 
 
-def test_an_interrupted_streams_loading_counts_twice() -> None:
-    def interference_ms(*, interrupted: bool) -> tuple[float, float]:
-        best = route(fleet_of(worker(s3=4.0, allows_overtaking=True)), replace(REQUEST, interrupted=interrupted))
-        assert best.tier is Tier.OBJECT
-        return best.interference_ms, best.load_ms
+def test_a_stream_accepts_slower_decoding_than_a_new_turn_to_avoid_a_stall() -> None:
+    def chosen(generation: GenerationRequest) -> str:
+        fleet = fleet_of(standby(Load(active=4, context_tokens=200_000)), worker(s3=2.0, allows_overtaking=True))
+        return route(fleet, generation).worker
 
-    new_ms, load_ms = interference_ms(interrupted=False)
-    assert interference_ms(interrupted=True) == pytest.approx((new_ms + load_ms, load_ms))
+    assert (chosen(STREAM), chosen(replace(STREAM, interrupted=False))) == ("standby", "w")
+
+
+def test_a_stream_without_a_standby_restores_whenever_that_is_faster_than_a_prefill() -> None:
+    assert route(fleet_of(worker(s3=2.5, allows_overtaking=True)), STREAM).tier is Tier.OBJECT

@@ -136,16 +136,29 @@ class OvertakingTest(unittest.TestCase):
         assert [stream.num_output_tokens for stream in streams] == [5, 4, 3]
         assert 4 * 256 < long_prompt.num_computed_tokens < 5 * 256
 
-    def test_a_stream_that_cannot_start_costs_a_prefill_only_one_step(self) -> None:
-        steps = Steps(blocks=33)
+    def test_a_prefill_goes_on_while_a_stream_lacks_blocks_and_is_overtaken_once_they_are_free(self) -> None:
+        steps = Steps(blocks=68)
         steps.scheduler.max_num_scheduled_tokens = 256
-        long_prompt = steps.add(prompt=1_024, reserved=1, answer=1)
+        other = steps.add(prompt=100, reserved=20, answer=20)
+        steps.run()
+        long_prompt = steps.add(prompt=2_000, reserved=1, answer=1)
         steps.run()
         stream = steps.add(prompt=100, reserved=9, answer=9, overtakes=True)
-        steps.run(2)
-        assert (long_prompt.num_computed_tokens, stream.num_computed_tokens) == (2 * 256, 0)
-        steps.run(30)
-        assert stream.is_finished()
+        steps.run(6)
+        assert (long_prompt.num_computed_tokens, stream.num_computed_tokens) == (4 * 255, 0)
+
+        steps.core.abort(int(other.request_id))
+        steps.run()
+        assert (long_prompt.num_computed_tokens, stream.num_computed_tokens) == (4 * 255, 100)
+
+    def test_a_stream_that_has_missed_its_cached_prefix_overtakes_for_only_one_step(self) -> None:
+        steps = Steps(blocks=200)
+        steps.scheduler.max_num_scheduled_tokens = 256
+        long_prompt = steps.add(prompt=2_000, reserved=1, answer=1)
+        steps.run()
+        stream = steps.add(prompt=2_000, reserved=1, answer=1, overtakes=True)
+        steps.run(4)
+        assert (long_prompt.num_computed_tokens, stream.num_computed_tokens) == (4 * 256, 256)
 
 
 if __name__ == "__main__":

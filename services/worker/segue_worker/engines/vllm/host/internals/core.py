@@ -118,8 +118,7 @@ class _StepObserver(NamedTuple):
         "preemptions",
         "draft_tokens",
         "accepted_tokens",
-        "overtaking_steps",
-        "_is_overtaking",
+        "_overtaking",
         "_order_requests",
         "_scheduled_range",
     )
@@ -130,9 +129,7 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
     core: Core
     observer: _StepObserver
     preemptions = draft_tokens = accepted_tokens = 0  # Totals since startup.
-    # Each request that overtakes adds one step for itself. The prefills thus go on even if it cannot start.
-    overtaking_steps = 0
-    _is_overtaking = False  # Whether the step that is being scheduled is one of those.
+    _overtaking: Any = None  # The waiting request for which the prefills sit out the latest step.
 
     def schedule(self, *args: Any) -> Any:
         with self.observer.lock:
@@ -183,21 +180,26 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
 
     def _order_requests(self) -> None:
         """Prepare a step. vLLM spends its tokens on the running requests in order, and only then starts others."""
-        next_overtakes = bool(self.waiting) and self.waiting.peek_request().overtakes
-        self._is_overtaking = next_overtakes and self.overtaking_steps > 0
-        self.overtaking_steps = self.overtaking_steps - 1 if self._is_overtaking else 0
+        first = self.waiting.peek_request() if self.waiting else None
+        # A request that could not start tries only in every other step. It may need something that a prefill holds.
+        may_overtake = first is not None and first.overtakes and first is not self._overtaking
+        self._overtaking = first if may_overtake else None
 
         def can_be_overtaken(request: Any) -> bool:
-            return bool(request.is_prefill_chunk and not request.overtakes)
+            if not request.is_prefill_chunk:
+                return False
+            # A request that has missed its cached prefix has more to compute than the worker expected.
+            is_long: bool = request.num_tokens - request.num_computed_tokens > self.max_num_scheduled_tokens
+            return is_long or not request.overtakes
 
         # A long prefill takes all remaining tokens, so a request that has started after it must not stay behind it.
         self.running.sort(key=can_be_overtaken)
         for request in self.running:
-            request.is_overtaken = self._is_overtaking and can_be_overtaken(request)
+            request.is_overtaken = may_overtake and can_be_overtaken(request)
 
     def _handle_blocked_waiting_request(self, request: Any) -> bool:
         """Return whether a waiting request may start in this step. Despite the name, vLLM asks this for each one."""
-        if self._is_overtaking and not request.overtakes:
+        if self._overtaking is not None and not request.overtakes:
             return False
         if request.images and request.images.is_blocked():  # Its next image is not preprocessed yet.
             return False
@@ -330,8 +332,6 @@ class Core:
     def add(self, request: Any, shared_tokens: int = 0) -> None:
         """Queue a request. Other workers have computed its first `shared_tokens` too."""
         request.shared_tokens = shared_tokens
-        if request.overtakes:
-            self.scheduler.overtaking_steps += 1
         self.engine.add_request(request)
 
     def abort(self, job: int) -> bool:

@@ -72,7 +72,7 @@ class JobRequest(Request):  # type: ignore[misc]
         # The worker has already ordered the requests fairly. A client's priority is not used, as it would overtake
         # other tenants. Only a resumed stream goes first, so that it need not wait for the queued prompts.
         priority = 0 if request.resumed else 1
-        if overtakes:
+        if overtakes:  # The scheduler looks for such a request at the head of the queue.
             priority = -1
         super().__init__(request.request_id, prompt, params, None, priority=priority, reasoning_ended=True)
         self.append_output_token_ids(output)
