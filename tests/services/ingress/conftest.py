@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from segue_ingress import server
+from segue_ingress.http import request_log
 from segue_ingress.templates import jinja
 from tests.services.ingress.support.child_processes import (
     SharedGrammarCompiler,
@@ -36,6 +37,13 @@ def reuse_expensive_parts(shared_processes: None) -> Iterator[None]:
         patch.object(server, "ImageDecoder", SharedImageDecoder),
         patch.object(jinja._ENVIRONMENT, "compile", _compile_once),
     ):
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def no_late_warnings() -> Iterator[None]:
+    """All tests share an event loop, so the request log's timer would otherwise warn in a test a minute later."""
+    with patch.object(request_log, "_WINDOW_S", 86_400):
         yield
 
 

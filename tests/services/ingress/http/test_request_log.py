@@ -139,7 +139,7 @@ async def test_calls_without_a_key_cannot_flood_the_log(
 ) -> None:
     async with two_tenants(folder, generates(TOKENS)) as tenants:
         harness = tenants.harness
-        with patch.multiple(request_log, _MAX_KEYLESS_LINES=2, _WINDOW_S=86_400):
+        with patch.object(request_log, "_MAX_KEYLESS_LINES", 2):
             for path in ("/v1/models", "/nowhere", "/version") * 2:
                 await harness.http.get(path)
             await line_of(lines, await harness.http.get("/v1/models", headers=ALICE))
