@@ -25,7 +25,6 @@ The tier survives three kinds of disk trouble, and raises a `TierError` so that 
 from __future__ import annotations
 
 import errno
-import logging
 import threading
 import time
 from collections import deque
@@ -37,6 +36,7 @@ from pathlib import Path
 from segue.continuation.errors import ContentMismatchError, ObjectError
 from segue.continuation.hashing import content_id_of
 from segue.continuation.keys import ObjectKey
+from segue.service.logs import RateLimitedLogger, get_logger
 from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.tiers.base import Parts, StoredObject, TierKind, Transfer, size_of
 from segue_worker.kv_transfer.tiers.errors import (
@@ -57,9 +57,8 @@ from segue_worker.kv_transfer.tiers.ssd.files import DirectoryFiles, ScannedFile
 from segue_worker.kv_transfer.tiers.ssd.stall_watch import StallWatch
 from segue_worker.read_cost import CostMeter, ReadCost
 
-_LOG = logging.getLogger(__name__)
+log = get_logger(__name__)
 
-_WARNING_INTERVAL_S = 300.0
 # Eviction gives tenants equal shares of the capacity. A tenant's share halves whenever its least valuable object has
 # stayed unused for this much longer.
 _SHARE_HALF_LIFE_S = 7_200.0
@@ -122,7 +121,7 @@ class SsdTier:
         self._key_available = threading.Condition(self._lock)
         self._recovering = threading.Lock()  # Held by the thread that is in `_recover`.
         self._cooldown_until = 0.0  # After a full disk, writes are refused until this monotonic time.
-        self._next_warning = 0.0  # Disk errors are not logged again before this monotonic time.
+        self._io_error_log = RateLimitedLogger(log)
         self._closed = False
 
         self._files, found = _open_directory(root, self._watch)
@@ -277,7 +276,7 @@ class SsdTier:
             piece_lengths = iter(lambda: file.read(buffer), 0)  # Each read refills the buffer, until the file ends.
             actual = content_id_of(buffer[:length] for length in piece_lengths)
         if actual != key.content_id:
-            _LOG.warning("corrupt object %s in the ssd tier: its content id is %s", key.text, actual)
+            log.warning(f"corrupt object {key.text} in the ssd tier: its content id is {actual}")
             self.reject(key, ContentMismatchError(actual))
 
     # --- Writing ---
@@ -498,9 +497,9 @@ class SsdTier:
             self.counts.errors["missing"] += lost
             if not self._files.intact() and not self._closed:
                 self._files.recreate()
-                _LOG.warning("chunk directory %s was emptied or deleted; recreated it", root)
+                log.warning(f"chunk directory {root} was emptied or deleted; recreated it")
             elif lost:
-                _LOG.warning("files were deleted from chunk directory %s; dropped them from the index", root)
+                log.warning(f"files were deleted from chunk directory {root}; dropped them from the index")
         except (OSError, DirectoryError) as error:
             self._note_io_error(error)
             raise DirectoryError(
@@ -512,19 +511,16 @@ class SsdTier:
     def _note_io_error(self, error: Exception) -> None:
         """Count a disk error. A broken disk fails every operation, so the warning is rate-limited."""
         self.counts.errors["failed"] += 1
-        now = time.monotonic()
-        if now >= self._next_warning:
-            self._next_warning = now + _WARNING_INTERVAL_S
-            _LOG.warning("chunk directory %s is failing (%s); check the disk", self._files.root, error)
+        self._io_error_log.warning(f"chunk directory {self._files.root} is failing ({error}); check the disk")
 
     def _on_stall_changed(self) -> None:
         """Handle the beginning or the end of a stall, on the thread of the `StallWatch`."""
         if self.stalled:
             self.counts.errors["stalled"] += 1
-            _LOG.warning("chunk directory %s does not respond; working without it; check the disk", self._files.root)
+            log.warning(f"chunk directory {self._files.root} does not respond; working without it; check the disk")
             self._on_stalled()
         else:
-            _LOG.warning("chunk directory %s responds again", self._files.root)
+            log.warning(f"chunk directory {self._files.root} responds again")
             with self._lock:
                 self._key_available.notify_all()
 
