@@ -9,6 +9,7 @@ the fact, and a `ChunkEntry` pairs the two.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -19,6 +20,10 @@ SHORT_HASH_DIGITS = 16
 """Hex digits of a chunk hash that suffice to tell one tenant's chunks apart, when workers report which were used."""
 REMOTE_DEVICE = "remote"
 """The first part of `Model.variant` if the model runs in a server whose KV cache Segue cannot reach."""
+MAX_MODELS_PER_WORKER = 32
+"""A registration writes each model, its name and its fallback bundle in one etcd transaction."""
+SERVED_NAME = re.compile(r"[\x21-\x7e]{1,256}")
+"""Printable ASCII characters without spaces."""
 
 
 @dataclass(frozen=True, slots=True)

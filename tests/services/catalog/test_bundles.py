@@ -9,6 +9,7 @@ import pytest
 
 from segue.contracts.v1 import maintenance_pb2, registration_pb2
 from segue.models.bundle import Bundle, pack, pieces_of
+from segue.protocol.catalog_facts import MAX_MODELS_PER_WORKER
 from segue_catalog import bundles
 from segue_catalog.etcd.transaction import DeletePrefix
 from segue_catalog.gc.ownership import BucketOwnership
@@ -145,8 +146,12 @@ async def test_aliases_outlive_their_workers_and_stay_with_their_name(catalog: R
     for invalid in (["a b"], [str(number) for number in range(33)]):  # A space, and too many.
         refused = catalog.stub.Register(registration("a", model, aliases=invalid, **bundle))
         await expect_error(refused, "INVALID_ARGUMENT")
-    lease = await catalog.stub.Register(registration("a", model, aliases=["gpt-*"], **bundle))
+
+    adapters = {f"adapter-{number}": make_model() for number in range(MAX_MODELS_PER_WORKER - 1)}
+    request = registration("a", model, *adapters.values(), aliases=["gpt-*"], **bundle)
+    request.names[1:] = adapters
+    lease = await catalog.stub.Register(request)
     await catalog.stub.SetName(registration_pb2.SetNameRequest(name="copy", fingerprints=[model.fingerprint]))
-    assert await names("a") == {"gemma": (["gpt-*"], True), "copy": ([], True)}
+    assert await names("a") == {"gemma": (["gpt-*"], True), "copy": ([], True)} | dict.fromkeys(adapters, ([], True))
     await catalog.etcd.revoke_lease(lease.lease_id)
-    assert (await names())["gemma"] == (["gpt-*"], False)
+    assert await names() == {"gemma": (["gpt-*"], False)} | dict.fromkeys(["copy", *adapters], ([], False))

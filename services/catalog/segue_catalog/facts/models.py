@@ -118,6 +118,7 @@ def encode_fallback_bundle(endpoint: registration_pb2.Endpoint, max_context: int
     """Return the etcd value that keeps a worker's bundle and a name's context for when the name has no worker."""
     kept = registration_pb2.Endpoint(
         models=endpoint.models,
+        names=endpoint.names[:1],  # The aliases belong to this name.
         bundle=endpoint.bundle,
         tokenizer=endpoint.tokenizer,
         aliases=endpoint.aliases,
@@ -127,13 +128,18 @@ def encode_fallback_bundle(endpoint: registration_pb2.Endpoint, max_context: int
     return encode_proto(kept)
 
 
-def _most_used_bundles(endpoints: Iterable[registration_pb2.Endpoint]) -> list[registration_pb2.BundleRef]:
+def _most_used_bundles(name: str, endpoints: Iterable[registration_pb2.Endpoint]) -> list[registration_pb2.BundleRef]:
     """Return the bundles with the most workers, in that order. A rollout's first worker thus does not get all requests.
 
-    Of two bundles with equally many workers, the one with the newest worker comes first.
+    Of two bundles with equally many workers, the one with the newest worker comes first. A bundle has its worker's
+    aliases only if they stand for `name`.
     """
+
+    def aliases_of(endpoint: registration_pb2.Endpoint) -> tuple[str, ...]:
+        return tuple(endpoint.aliases) if name in endpoint.names[:1] else ()
+
     newest_first = sorted(endpoints, key=lambda endpoint: -endpoint.epoch)
-    counts = Counter((endpoint.bundle, endpoint.tokenizer, tuple(endpoint.aliases)) for endpoint in newest_first)
+    counts = Counter((endpoint.bundle, endpoint.tokenizer, aliases_of(endpoint)) for endpoint in newest_first)
     return [
         registration_pb2.BundleRef(digest=digest, tokenizer=tokenizer_hash, aliases=aliases)
         for (digest, tokenizer_hash, aliases), _ in counts.most_common(_MAX_BUNDLES_PER_NAME)
@@ -275,8 +281,7 @@ def _describe_name(
 
     1. The workers that have registered under this name.
     2. The name's fallback bundle, if its worker served one of the name's current variants.
-    3. The workers that serve the same variants under another name. Their aliases, which are further names for the
-       model, are left out.
+    3. The workers that serve the same variants under another name, at which SetName has pointed this name.
 
     Args:
         name: The served name.
@@ -288,21 +293,13 @@ def _describe_name(
     if not own_workers and fallback and set(fallback.models) & set(fingerprints):
         own_workers = [fallback]
 
-    if own_workers:
-        bundles = _most_used_bundles(own_workers)
-    else:
-        # SetName has pointed this name at another name's variants.
-        bundles = _most_used_bundles(workers)
-        for bundle in bundles:
-            bundle.ClearField("aliases")
-
     # A request can run on any of the `workers`. If there are none, the fallback supplies the features.
     feature_sources = workers or own_workers
     features = {feature for worker in feature_sources for feature in worker.non_preemptible_features}
     return registration_pb2.ServedName(
         name=name,
         fingerprints=fingerprints,
-        bundles=bundles,
+        bundles=_most_used_bundles(name, own_workers or workers),
         has_workers=bool(workers),
         non_preemptible_features=sorted(features),
     )

@@ -10,11 +10,11 @@ import re
 from segue.continuation.errors import IdentityError
 from segue.continuation.hashing import to_raw
 from segue.continuation.tenancy import OWNER_BYTES
+from segue.protocol.catalog_facts import SERVED_NAME
 from segue_catalog.errors import InvalidRequestError
 
 _WORKER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}")
 _VOLUME_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,63}")
-_SERVED_NAME = re.compile(r"[\x21-\x7e]{1,256}")
 _HASH_PREFIX = re.compile(r"[0-9a-f]{0,64}")
 
 
@@ -48,7 +48,7 @@ def check_volume_id(value: str) -> None:
 
 
 def check_served_name(value: str) -> None:
-    _check_pattern("name", value, _SERVED_NAME, "1 to 256 printable ASCII characters without spaces")
+    _check_pattern("name", value, SERVED_NAME, "1 to 256 printable ASCII characters without spaces")
 
 
 def check_at_most(field: str, number: int, limit: int) -> None:

@@ -29,6 +29,7 @@ from functools import partial
 from segue.contracts.v1 import registration_pb2
 from segue.leases import MAX_UNLISTED_S
 from segue.models.bundle import MAX_ALIASES
+from segue.protocol.catalog_facts import MAX_MODELS_PER_WORKER
 from segue.service.errors import ServiceError
 from segue_catalog.errors import DuplicateWorkerError, InvalidRequestError, NotRegisteredError
 from segue_catalog.etcd.client import EtcdClient
@@ -46,7 +47,6 @@ from segue_catalog.facts.retry import retry_on_conflict
 from segue_catalog.facts.schema import Keys, encode_json, encode_proto, last_part
 from segue_catalog.facts.validation import check_at_most, check_hex, check_served_name, check_volume_id, check_worker_id
 
-MAX_MODELS_PER_WORKER = 32  # Registration writes each model and its name in one transaction.
 _ADDRESS_FAMILIES = ("", "ipv4", "ipv6")
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -73,14 +73,15 @@ class Suspensions:
     """Decides which workers are suspended, by worker id.
 
     Args:
-        ready_models: Returns the model fingerprints of each worker that is not draining.
+        ready_models: Returns the model fingerprints of each worker that is not draining. Only the first, its base
+            model, counts for the limit. Otherwise an adapter that no other worker has would prevent any suspension.
         engine_timeout_ms: Returns the engine's timeout from a worker's heartbeat.
         on_change: Called with a worker and whether it is now suspended.
     """
 
     def __init__(
         self,
-        ready_models: Callable[[], Mapping[str, Collection[str]]],
+        ready_models: Callable[[], Mapping[str, Sequence[str]]],
         engine_timeout_ms: Callable[[str], int],
         on_change: Callable[[str, bool], None],
     ) -> None:
@@ -146,7 +147,7 @@ class Suspensions:
         """Choose the faulty workers to suspend. Call this whenever `ready_models` changes."""
         if not (self._faulty or self.suspended):
             return
-        ready = self._ready_models()
+        ready = {worker: models[:1] for worker, models in self._ready_models().items()}
         workers_by_model = Counter(model for models in ready.values() for model in models)
         allowance = Counter({model: _max_suspended(count) for model, count in workers_by_model.items()})
 

@@ -13,7 +13,7 @@ from segue_router.routing.feedback import AttemptJudged, LoadAssumed, LoadReleas
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import hash_prompt
 from segue_router.routing.plan import ObstacleKind
-from segue_router.routing.planner import with_starvation_reservation
+from segue_router.routing.planner import plan_request, with_starvation_reservation
 from segue_router.routing.suspension import FIRST_BACKOFF_MS, MIN_FAILURES, PROBE_FALLBACK_MS, SHARED_MS
 from tests.services.router.routing.support import MODEL, heartbeat, make_request, observe, plan_for
 
@@ -86,6 +86,16 @@ def test_at_most_a_third_of_a_models_workers_are_suspended(workers: int, limit: 
     for index in range(1, workers):
         site.fail(f"w{index}")
     assert site.suspended == [f"w{index + 1}" for index in range(limit)]
+
+
+def test_an_adapters_only_worker_is_suspended_but_keeps_the_adapters_requests() -> None:
+    site = Site(workers=3)
+    adapter = replace(MODEL, fingerprint="cd" * 32)
+    observe(site.fleet, heartbeat("w3", models=(MODEL.fingerprint, adapter.fingerprint)))
+    site.fail("w3")
+    assert site.ranked() == {"w0", "w1", "w2"}
+    plan = plan_request(REQUEST, [hash_prompt(adapter, REQUEST)], site.fleet, site.now)
+    assert [option.candidate.worker for option in plan.ranked] == ["w3"]
 
 
 @pytest.mark.parametrize("how", ["removed", "draining", "withheld"])
