@@ -38,7 +38,7 @@ Build
 Six suites (make test-release runs them all and resumes; ARGS=SUITE runs one), and their targets
   ci                 lint, site, test, test-slow
   vllm               test-vllm, test-paper-gpu
-  compat             test-clients, test-agents, test-seaweedfs
+  compat             test-clients, test-agents, test-seaweedfs, test-sglang
   k8s                test-images, test-k8s
   soak               test-long, demo, chaos, soak
   gpu                test-gpu
@@ -46,7 +46,7 @@ endef
 
 .DEFAULT_GOAL := help
 .PHONY: help setup up demo test test-slow test-long test-full $(addprefix test-,$(SERVICES))
-.PHONY: test-newest test-seaweedfs test-clients test-agents test-release
+.PHONY: test-newest test-seaweedfs test-clients test-agents test-sglang test-release
 .PHONY: sim chaos soak lint format protos docs site serve-site recording lock clean
 
 help:
@@ -134,6 +134,10 @@ test-clients: $(VENV)/.runtime $(call environment,clients)
 # Run Codex, Claude Code, opencode, aider, the AI SDK and the tutorial against a live cluster.
 test-agents: setup $(call environment,agents)
 	@$(BIN)/python -m pytest tests/agents $(ARGS)
+
+# Run the remote engine in front of real SGLang servers, on the CPU.
+test-sglang: setup $(call environment,sglang)
+	@$(BIN)/python -m pytest tests/e2e/test_remote_sglang.py $(ARGS)
 
 # Run all tests that need no vLLM on the newest dependencies, apart from torch, aetcd and the protos' generator.
 test-newest: $(call environment,newest)

@@ -151,7 +151,7 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs, api_key: str | None, *, p
             await stop_signals.serve_until_signal()
 
         if spec.engine == "remote":
-            _report("stopping; the vLLM servers keep running (Ctrl-C again to stop at once)")
+            _report("stopping; the remote servers keep running (Ctrl-C again to stop at once)")
         else:
             _report("stopping; the workers save their KV cache first (Ctrl-C again to skip that)")
 

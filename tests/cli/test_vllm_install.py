@@ -144,7 +144,7 @@ def test_bad_engine_options_are_refused_before_anything_starts(command: str, fla
         ("--engine-url http://127.0.0.1:9", "need each other"),
         ("--engine remote --engine-url http://127.0.0.1:9 --workers 2", "remove --workers"),
         ("--engine remote --engine-url 127.0.0.1:9", "expected http://HOST:PORT"),
-        ("--engine remote --engine-url http://127.0.0.1:9", "start `vllm serve` there"),
+        ("--engine remote --engine-url http://127.0.0.1:9", "start vLLM or SGLang there"),
     ],
 )
 def test_bad_remote_options_are_refused_before_anything_starts(flags: str, message: str) -> None:

@@ -83,7 +83,7 @@ async def test_invalid_requests_name_the_problem_and_disturb_no_stream(deploymen
         ({"model": "tiny", "prompt": "a", "max_tokens": context}, 400, [str(context), "reduce"]),
         (chat | {"max_tokens": -1}, 400, ["max_tokens", "greater than or equal to 1"]),
         (chat | {"max_tokens": "8"}, 400, ["max_tokens", "integer"]),
-        (chat | {"cache_salt": "x"}, 400, ["cache_salt"]),
+        (chat | {"cache_salt": ""}, 400, ["cache_salt"]),
         (chat | {"temperature": 9}, 400, ["temperature", "2"]),
         ({"model": "tiny"}, 400, ["messages"]),
         ({"model": "tiny", "prompt": []}, 400, ["prompt"]),

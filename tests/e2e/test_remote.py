@@ -194,7 +194,7 @@ class TestSmolLM2:
 
     async def test_purge_names_the_cache_that_it_cannot_reach(self, smollm2: Deployment) -> None:
         result = await run_segue(smollm2, "cache", "purge", "ab" * 16, "--yes")
-        assert result.code == 0 and "cannot reach vLLM's own cache" in " ".join(result.output.split())
+        assert result.code == 0 and "cannot reach the caches in the remote servers" in " ".join(result.output.split())
 
 
 @pytest.fixture(scope="module")
@@ -256,6 +256,15 @@ class TestTwoServers:
             tenant = Tenant(name, cluster.cluster.tenant_secret)
             answers = [await generate(cluster.admin.router, cluster.model, tenant, prompt) for _ in range(2)]
             assert [answer.usage.cached_tokens for answer in answers] == [0, 300 // VLLM_BLOCK_SIZE * VLLM_BLOCK_SIZE]
+
+    async def test_cache_salts_share_no_cache(self, cluster: Deployment) -> None:
+        prompt = random_prompt(300, seed=86)
+        cached = []
+        for salt in ("alice", "alice", "bob", "bob", None):
+            stream = await record_stream(cluster, prompt, {"cache_salt": salt, "max_tokens": 1})
+            cached.append(stream.served["cached_tokens"])
+        blocks = 300 // VLLM_BLOCK_SIZE * VLLM_BLOCK_SIZE
+        assert cached == [0, blocks, 0, blocks, 0]
 
     @pytest.mark.slow
     async def test_logprobs_agree_between_the_output_and_a_scored_prompt(self, cluster: Deployment) -> None:

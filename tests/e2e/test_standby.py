@@ -62,7 +62,7 @@ async def test_without_s3_a_stream_resumes_from_a_standbys_ram_after_each_of_two
     The first copy has the prompt's three full chunks. The first standby completes a fourth with its answer.
     """
     prompt = random_prompt(4 * CHUNK_TOKENS - HELD_AT - 2, seed=1)
-    fields = {"max_tokens": 3 * HELD_AT, "ignore_eos": True, "logprobs": 0}
+    fields = {"max_tokens": 3 * HELD_AT, "ignore_eos": True, "logprobs": 0, "cache_salt": "copies must keep it"}
     gate = OutputGate(tmp_path / "gate")
     copies: list[StandbyCopy] = []
 

@@ -247,6 +247,11 @@ def test_template_variables_may_be_a_map_or_text(given: str) -> None:
     assert pod.settings().default_chat_template_kwargs == '{"enable_thinking":false}'
 
 
+def test_sampling_defaults_may_be_a_map() -> None:
+    pod = rendered("models: {smollm: {settings: {override_generation_config: {temperature: 0.5}}}}").pod("worker")
+    assert pod.settings().override_generation_config == '{"temperature":0.5}'
+
+
 def test_each_model_has_its_own_image_and_disruption_budget() -> None:
     models = "{cpu: {source: tiny, engine: native, gpus: 0}, cuda: {source: tiny, engine: native}}"
     rendering = rendered(f"{{models: {models}, images: {{registry: example.org/a, tag: b}}}}", "gpu")

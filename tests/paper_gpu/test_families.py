@@ -10,8 +10,16 @@ import pytest
 
 from segue.continuation.object_format import PAGES_TENSOR
 from tests.support.paper_gpu import servers
-from tests.support.paper_gpu.families import FAMILIES, GEMMA4, QWEN3_5_27B, Family
-from tests.support.paper_gpu.workloads import text
+from tests.support.paper_gpu.families import (
+    DEEPSEEK_V4_DSPARK,
+    FAMILIES,
+    GEMMA4,
+    GEMMA4_DFLASH,
+    QWEN3_5_27B,
+    QWEN3_5_27B_DFLASH,
+    Family,
+)
+from tests.support.paper_gpu.workloads import checked_answer, text
 from tests.support.paths import REPO_ROOT
 from tests.support.vision_models import VISION_FAMILIES, add_processor
 
@@ -21,40 +29,61 @@ DOCS = REPO_ROOT / "docs/models.md"
 MIN_PROMPT_TOKENS = 1_280  # More than any family's sliding window.
 
 
+async def check_restore(server: servers.Segue) -> None:
+    """Check that every layer of a restored prompt has its own KV cache. The GPU must have `tags`."""
+    layout = server.engine.describe().layout
+    chunk_tokens = layout.chunking.chunk_tokens
+    stored_tokens = max(2, MIN_PROMPT_TOKENS // chunk_tokens) * chunk_tokens
+    prompt = text(stored_tokens + 10, random.Random(0))
+    await server.generate(prompt)
+
+    async def restore() -> tuple[int, int]:
+        await server.erase_device()
+        server.gpu.totals.clear()
+        await server.generate(prompt, restore=True)
+        assert server.gpu.totals["prefilled_tokens"] == len(prompt) - stored_tokens
+        return server.gpu.totals["right_blocks"], server.gpu.totals["wrong_blocks"]
+
+    right, wrong = await restore()
+    assert right and not wrong
+
+    # As a control, the GPU must notice damage to the last page of each layer group.
+    last_pages = {view.group.name: view.array(PAGES_TENSOR)[-1] for view in server.store.read}
+    assert last_pages.keys() == {group.name for group in layout.groups}
+    for page in last_pages.values():
+        page[:] = 0
+        fewer_right, more_wrong = await restore()
+        assert more_wrong > wrong and fewer_right + more_wrong == right + wrong
+        right = fewer_right
+        wrong = more_wrong
+
+
 @pytest.mark.parametrize("family", FAMILIES, ids=str)
 async def test_a_pasted_recipe_starts_and_restores(family: Family, tmp_path: Path, pytestconfig: pytest.Config) -> None:
     flags = f"{family.recipe} {family.needed_flags}"
     async with servers.segue(
         family.write(tmp_path), family.gpu, flags, stores=True, options=servers.GpuOptions(tags=True)
     ) as server:
-        layout = server.engine.describe().layout
-        chunk_tokens = layout.chunking.chunk_tokens
-        stored_tokens = max(2, MIN_PROMPT_TOKENS // chunk_tokens) * chunk_tokens
-        prompt = text(stored_tokens + 10, random.Random(0))
-        await server.generate(prompt)
-
-        async def restore() -> tuple[int, int]:
-            await server.erase_device()
-            server.gpu.totals.clear()
-            await server.generate(prompt, restore=True)
-            assert server.gpu.totals["prefilled_tokens"] == len(prompt) - stored_tokens
-            return server.gpu.totals["right_blocks"], server.gpu.totals["wrong_blocks"]
-
-        right, wrong = await restore()
-        assert right and not wrong
-
-        # As a control, the GPU must notice damage to the last page of each layer group.
-        last_pages = {view.group.name: view.array(PAGES_TENSOR)[-1] for view in server.store.read}
-        assert last_pages.keys() == {group.name for group in layout.groups}
-        for page in last_pages.values():
-            page[:] = 0
-            fewer_right, more_wrong = await restore()
-            assert more_wrong > wrong and fewer_right + more_wrong == right + wrong
-            right = fewer_right
-            wrong = more_wrong
-
+        await check_restore(server)
         row = table_row(family, server)
     check_documented(row, update=pytestconfig.getoption("--update-docs"))
+
+
+@pytest.mark.parametrize(
+    ("family", "drafter_layers"), [(DEEPSEEK_V4_DSPARK, 3), (GEMMA4_DFLASH, 5), (QWEN3_5_27B_DFLASH, 5)], ids=str
+)
+async def test_a_drafter_is_restored_with_its_model(family: Family, drafter_layers: int, tmp_path: Path) -> None:
+    options = servers.GpuOptions(tags=True)
+    async with servers.segue(family.write(tmp_path), family.gpu, family.flags, stores=True, options=options) as server:
+        await check_restore(server)
+        await checked_answer(server, text(8, random.Random(1), 40))
+        assert server.engine.stats().accepted_tokens
+        groups = server.engine.process.ready.model.architecture["cache_groups"]
+
+    # vLLM numbers a drafter's layers after those of the model.
+    model_layers = family.shape.get("text_config", family.shape)["num_hidden_layers"]
+    stored = {int(re.search(r"layers\.(\d+)", layer["name"])[1]) for group in groups for layer in group["layers"]}
+    assert stored == set(range(model_layers + drafter_layers))
 
 
 @pytest.mark.parametrize("family", [family for family in FAMILIES if family.needed_flags], ids=str)

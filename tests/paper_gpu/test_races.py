@@ -23,6 +23,7 @@ CASES = {
     "full attention": (families.QWEN3_8B, "--kv-cache-memory-bytes 1G"),
     "sliding windows": (families.GEMMA4, "--kv-cache-memory-bytes 2G"),
     "compressed MLA with drafts": (families.DEEPSEEK_V4, "--kv-cache-memory-bytes 1000M"),
+    "compressed MLA with DSpark": (families.DEEPSEEK_V4_DSPARK, "--kv-cache-memory-bytes 1000M"),
     "recurrent state": (families.QWEN3_5_27B, "--kv-cache-memory-bytes 2G"),
     "recurrent state with drafts": (families.QWEN3_5_27B, f"--kv-cache-memory-bytes 3G {DRAFTS}"),
 }

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.timeout(900)
 # The cache's size, and the tokens of each prompt and answer. A hybrid's answers cross the end of a block.
 TOO_SMALL = {
     families.GEMMA4: ("--kv-cache-memory-bytes 2G", 400, 500),
+    families.GEMMA4_DFLASH: ("--kv-cache-memory-bytes 2G", 400, 500),
     families.QWEN3_5_27B: ("--num-gpu-blocks-override 27", 600, 300),
     families.NEMOTRON_3: ("--num-gpu-blocks-override 88", 4_000, 300),
 }

@@ -13,7 +13,7 @@ with a compiled build of 0.36, they all stand for that.
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -33,14 +33,16 @@ class VllmBuild:
     version: Literal["0.32", "0.36"]
     runner: Literal["v1", "v2"]
     python: str
+    rust_front_end: bool = False  # Only `serve_command` uses it.
 
     def __str__(self) -> str:
         """Return a test id, as in `parametrize("build", VLLM_BUILDS, ids=str)`."""
-        return f"{self.version}-{self.runner}"
+        return f"{self.version}-{self.runner}" + ("-rust" if self.rust_front_end else "")
 
     def serve_command(self, model: Path | str, *arguments: str) -> list[str]:
         """Return the command of a plain `vllm serve` on loopback. Run it in `plain_vllm_environment()`."""
-        return [self.python, "-m", "vllm.entrypoints.cli.main", "serve", str(model), "--host=127.0.0.1", *arguments]
+        python = ["env", "VLLM_USE_RUST_FRONTEND=1", self.python] if self.rust_front_end else [self.python]
+        return [*python, "-m", "vllm.entrypoints.cli.main", "serve", str(model), "--host=127.0.0.1", *arguments]
 
 
 if DEVICE == "cuda" or "SEGUE_TEST_VLLM_PYTHON" in os.environ:
@@ -53,6 +55,9 @@ else:
     VLLM_036 = VllmBuild("0.36", "v2", str(_SHIM / "python-0.36"))
     VLLM_032_V1 = VllmBuild("0.32", "v1", VLLM_PYTHON)
     VLLM_032_V2 = VllmBuild("0.32", "v2", str(_SHIM / "python-0.32"))
+
+VLLM_036_RUST = replace(VLLM_036, rust_front_end=True)
+"""A `vllm serve` whose HTTP API is vLLM's Rust front end instead of the Python one."""
 
 
 def distinct(*builds: VllmBuild) -> list[VllmBuild]:

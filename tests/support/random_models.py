@@ -152,3 +152,56 @@ def quantize_to_int8(folder: Path) -> None:
         "ignore": ["lm_head"],
     }
     (folder / "config.json").write_text(json.dumps(config))
+
+
+def write_random_adapter(folder: Path, model: Path, seed: int) -> Path:
+    """Write a LoRA adapter in PEFT's format for the attention of `model`. It is strong enough to change an answer."""
+    rank = 8
+    targets = ["q_proj", "k_proj", "v_proj"]
+    generator = torch.Generator().manual_seed(seed)
+    tensors = {}
+    for name, weight in load_file(model / "model.safetensors").items():
+        module = name.removesuffix(".weight")
+        if module.rpartition(".")[2] in targets:
+            outputs, inputs = weight.shape
+            tensors[f"base_model.model.{module}.lora_A.weight"] = 0.2 * torch.randn(rank, inputs, generator=generator)
+            tensors[f"base_model.model.{module}.lora_B.weight"] = 0.2 * torch.randn(outputs, rank, generator=generator)
+
+    folder.mkdir(parents=True, exist_ok=True)
+    save_file(tensors, folder / "adapter_model.safetensors")
+    config = {"peft_type": "LORA", "r": rank, "lora_alpha": rank, "target_modules": targets}
+    (folder / "adapter_config.json").write_text(json.dumps(config))
+    return folder
+
+
+def write_random_drafter(folder: Path, method: str, window: int | None = None) -> Path:
+    """Write a drafter of two layers for a random model of the default size, whose embeddings and LM head it shares.
+
+    Args:
+        method: "dflash" or "dspark".
+        window: The sliding window of its first layer. Without one, both layers have full attention.
+    """
+    write_random_model(folder, "qwen3", num_hidden_layers=2)
+    width = _CONFIG["hidden_size"]
+    target_layers = [0, 1]
+    config = json.loads((folder / "config.json").read_text()) | {
+        "architectures": ["DFlashDraftModel"],
+        "dflash_config": {"mask_token_id": 5, "target_layer_ids": target_layers},
+    }
+    if window:
+        layer_types = ["sliding_attention", "full_attention"]
+        config |= {"use_sliding_window": True, "sliding_window": window, "layer_types": layer_types}
+
+    tensors = {
+        name.removeprefix("model."): tensor.clone()
+        for name, tensor in load_file(folder / "model.safetensors").items()
+        if name.startswith(("model.layers.", "model.norm."))
+    }
+    tensors["fc.weight"] = torch.eye(width).repeat(1, len(target_layers))
+    tensors["hidden_norm.weight"] = torch.ones(width)
+    if method == "dspark":
+        config |= {"architectures": ["Qwen3DSparkModel"], "markov_rank": 32}
+        tensors |= {f"markov_head.markov_{name}.weight": torch.zeros(VOCAB, 32) for name in ("w1", "w2")}
+    (folder / "config.json").write_text(json.dumps(config))
+    save_file(tensors, folder / "model.safetensors")
+    return folder

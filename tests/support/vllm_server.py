@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import httpx2
@@ -14,6 +15,7 @@ from segue_cli.embedded.children import Child, ChildSpec, Sink, Supervisor
 from segue_cli.embedded.ports import free_ports
 from tests.support.engines import DEVICE, VLLM_BLOCK_SIZE, VllmBuild, plain_vllm_environment
 
+_SHARED_MEMORY = "/dev/shm"
 _ARGUMENTS = (
     "--dtype=float32",
     f"--block-size={VLLM_BLOCK_SIZE}",
@@ -33,16 +35,46 @@ class VllmServer:
     url: str
     child: Child
     supervisor: Supervisor
+    cleanup: ExitStack  # Closed after all servers have stopped.
+
+    async def wait_started(self) -> None:
+        """Wait until the server is ready, and arrange to delete the shared memory that a kill would leave behind."""
+        await self.child.wait_started()
+        for path in self.shared_memory_files():
+            self.cleanup.callback(path.unlink, missing_ok=True)
 
     async def start_again(self) -> VllmServer:
-        return VllmServer(self.url, await self.supervisor.start(self.child.spec), self.supervisor)
+        server = replace(self, child=self.supervisor.spawn(self.child.spec))
+        await server.wait_started()
+        return server
 
-    async def metric(self, name: str, rank: int | None = None) -> float:
-        """Return the sum of a metric over its labels, for one data-parallel rank or for all."""
+    def processes(self) -> list[Path]:
+        """Return the `/proc` folders of the server's processes."""
+        folders = []
+        for folder in Path("/proc").glob("[0-9]*"):
+            with suppress(ProcessLookupError):
+                if os.getsid(int(folder.name)) == self.child.pid:
+                    folders.append(folder)
+        return folders
+
+    def shared_memory_files(self) -> list[Path]:
+        """Return the files in `/dev/shm` that the server's processes have mapped."""
+        inodes = set()  # A semaphore is mapped under a temporary name.
+        for process in self.processes():
+            with suppress(OSError):  # The process has exited.
+                maps = (process / "maps").read_text()
+                inodes.update(map(int, re.findall(rf"(\d+) +{_SHARED_MEMORY}/", maps)))
+        return [Path(entry.path) for entry in os.scandir(_SHARED_MEMORY) if entry.inode() in inodes]
+
+    async def metric(self, name: str, rank: int | None = None, **labels: str) -> float:
+        """Return the sum of a metric's series that have these labels, for one data-parallel rank or for all."""
         async with httpx2.AsyncClient(timeout=120) as http:
             text = (await http.get(f"{self.url}/metrics")).text
-        label = "" if rank is None else f'engine="{rank}"'
-        return sum(map(float, re.findall(rf"(?m)^vllm:{name}{{.*{label}.*}} (\S+)$", text)))
+        if rank is not None:
+            labels["engine"] = str(rank)
+        wanted = [f'{label}="{value}"' for label, value in labels.items()]
+        series = re.findall(rf"(?m)^vllm:{name}{{(.*)}} (\S+)$", text)
+        return sum(float(value) for found, value in series if all(label in found for label in wanted))
 
     async def requests(self, rank: int | None = None) -> int:
         """Return the number of requests that have got a token, including those that were then aborted."""
@@ -71,10 +103,11 @@ async def vllm_servers(
             ready_timeout_s=800.0,
             restart=False,
         )
-        return VllmServer(url, supervisor.spawn(spec), supervisor)
+        return VllmServer(url, supervisor.spawn(spec), supervisor, cleanup)
 
-    async with Supervisor(sink) as supervisor:
-        servers = [spawn(port) for port in free_ports(count)]
-        for server in servers:
-            await server.child.wait_started()
-        yield servers
+    with ExitStack() as cleanup:
+        async with Supervisor(sink) as supervisor:
+            servers = [spawn(port) for port in free_ports(count)]
+            for server in servers:
+                await server.wait_started()
+            yield servers

@@ -25,7 +25,7 @@ def _give_rule(folder: Path) -> None:
 def _log_events(folder: Path) -> None:
     from segue.contracts.v1.images_pb2 import KeepImagesRequest
     from segue_ingress.images.decoding import read_file
-    from segue_ingress.images.store import ImageStore
+    from segue_ingress.images.store import ImageScope, ImageStore
     from segue_ingress.inference import image_intake as intake
 
     events = (folder / "events").open("a", buffering=1)
@@ -35,9 +35,11 @@ def _log_events(folder: Path) -> None:
         events.write("decode\n")
         return read_file(text)
 
-    async def logged_keep(self: ImageStore, request: KeepImagesRequest, timeout_s: float) -> set[str]:
+    async def logged_keep(
+        self: ImageStore, scope: ImageScope, request: KeepImagesRequest, timeout_s: float
+    ) -> set[str]:
         events.writelines("upload\n" for image in request.images if image.data)
-        return await keep(self, request, timeout_s)
+        return await keep(self, scope, request, timeout_s)
 
     vars(intake)["read_file"] = logged_read_file
     ImageStore.keep = logged_keep  # type: ignore[method-assign]

@@ -239,8 +239,8 @@ def purge(
         tables.print_purge(result, dry_run)
         if remote_models:
             console.print(
-                f"purge cannot reach vLLM's own cache in the remote servers of {', '.join(remote_models)}; "
-                "restart those servers to clear it",
+                f"purge cannot reach the caches in the remote servers of {', '.join(remote_models)}; "
+                "restart those servers to clear them",
                 markup=False,
             )
     if result.pending or result.data_left:

@@ -187,7 +187,7 @@ class _PlannedWorker:
         name: The worker's id, such as `worker-0`.
         model: The served name of its model.
         placement: Its GPUs, and its fraction of their memory.
-        server: With the remote engine, the vLLM server that it uses.
+        server: With the remote engine, the server that it uses.
     """
 
     name: str

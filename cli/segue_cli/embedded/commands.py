@@ -266,11 +266,11 @@ def up(
     routers: Annotated[int, typer.Option(min=1, max=64, metavar="N", help="Routers, at most 64.")] = 1,
     engine: Annotated[
         Literal["native", "vllm", "remote"],
-        typer.Option(help="The built-in PyTorch engine, vLLM for GPUs and large models, or running vLLM servers."),
+        typer.Option(help="The built-in PyTorch engine, vLLM for GPUs and large models, or running servers."),
     ] = "native",
     engine_url: Annotated[
         list[str] | None,
-        typer.Option(metavar="URL", help="A running `vllm serve`, for --engine remote; may be repeated."),
+        typer.Option(metavar="URL", help="A running vLLM or SGLang server, for --engine remote; may be repeated."),
     ] = None,
     vllm_python: VllmPython = None,
     vllm_args: VllmArgs = None,
@@ -315,6 +315,10 @@ def up(
     default_chat_template_kwargs: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME=JSON", help="Default variables of a model's chat template; may be repeated."),
+    ] = None,
+    override_generation_config: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=JSON", help="A model's sampling defaults, such as temperature; may be repeated."),
     ] = None,
     chat_template_date: Annotated[
         datetime | None,
@@ -374,6 +378,7 @@ def up(
             "--alias": alias or (),
             "--chat-template": chat_template or (),
             "--default-chat-template-kwargs": default_chat_template_kwargs or (),
+            "--override-generation-config": override_generation_config or (),
             "--tokenizer": tokenizer or (),
             "--tool-call-parser": tool_call_parser or (),
         },

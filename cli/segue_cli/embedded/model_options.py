@@ -30,6 +30,7 @@ _OPTIONS = {
     "--alias": _Option("aliases", "ALIAS"),
     "--chat-template": _Option("chat_template", "FILE"),
     "--default-chat-template-kwargs": _Option("default_chat_template_kwargs", "JSON"),
+    "--override-generation-config": _Option("override_generation_config", "JSON"),
     "--tokenizer": _Option("tokenizer", "FILE"),
     "--tool-call-parser": _Option("tool_call_parser", "FORMAT"),
 }

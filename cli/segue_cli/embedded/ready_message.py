@@ -119,7 +119,7 @@ def _engine_note(spec: ClusterSpec) -> str:
     each_model_has_one_server = len({server.name for server in spec.servers}) == len(spec.servers)
     if each_model_has_one_server:
         return "An answer survives the loss of its server only if a second --engine-url serves the same model.\n"
-    return "To see a failover, ask for a long answer, and kill the vLLM server of the worker that is answering.\n"
+    return "To see a failover, ask for a long answer, and kill the server of the worker that is answering.\n"
 
 
 def _replicas_note(cluster: Cluster) -> str:

@@ -1,4 +1,4 @@
-"""Ask running vLLM servers which model they serve, for `segue up --engine remote --engine-url URL`.
+"""Ask running servers which model they serve, for `segue up --engine remote --engine-url URL`.
 
 This happens before the local cluster downloads a file or starts a process, so a wrong URL fails at once. It uses the
 same settings and client as the worker's remote engine.
@@ -16,7 +16,7 @@ from segue_worker.settings import WorkerSettings
 
 @dataclass(frozen=True)
 class RemoteServer:
-    """A `vllm serve` that gets one worker.
+    """A vLLM or SGLang server that gets one worker.
 
     Attributes:
         url: The server's root URL.

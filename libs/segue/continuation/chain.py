@@ -1,6 +1,6 @@
 """The prefix hash chain that identifies KV cache chunks, similar to vLLM's block hashes.
 
-    root = H("root", fingerprint, chunk size, tenant salt)
+    root = H("root", fingerprint, chunk size, salt)
     hash[i] = H("chunk", hash[i - 1], tokens of chunk i)
 
 H is `hashing.derive`. A hash covers the model, the tenant and the entire prefix, so a prefix cache lookup never needs
@@ -64,7 +64,7 @@ class Node(NamedTuple):
 
 
 def root(fingerprint: str, salt: str, chunking: Chunking) -> str:
-    """Return the parent hash of the first chunk, for one model and tenant."""
+    """Return the parent hash of the first chunk. For a request, `salt` must be its `prefix_salt`."""
     return derive("root", to_raw(fingerprint, "fingerprint"), chunking.chunk_tokens, to_raw(salt, "salt")).hex()
 
 

@@ -5,7 +5,8 @@ salt is derived from the tenant id and a cluster secret, so outsiders cannot com
 change it. The owner id is a short one-way hash of the salt, which is safe to show in keys and logs.
 
 Frozen (stored caches depend on it): the salt is the keyed BLAKE3-256 of the tenant id's UTF-8 bytes, without
-normalization. The owner id is the first 16 bytes of `derive("owner", salt)`.
+normalization. The owner id is the first 16 bytes of `derive("owner", salt)`. The digest of a client's
+`cache_salt` is `derive("cache salt", salt, cache_salt)`.
 """
 
 from blake3 import blake3
@@ -35,6 +36,11 @@ def salt(tenant: str, secret: bytes) -> str:
 def owner(salt_hex: str) -> str:
     """Return the id, 32 hex digits, under which a tenant's objects are stored, listed and purged."""
     return derive("owner", to_raw(salt_hex, "salt"))[:OWNER_BYTES].hex()
+
+
+def cache_salt_digest(salt_hex: str, cache_salt: str) -> str:
+    """Return the 64 hex digits that stand for a client's `cache_salt`. Checking a guess takes the tenant's salt."""
+    return derive("cache salt", to_raw(salt_hex, "salt"), cache_salt).hex()
 
 
 def image_digest(salt_hex: str, data: bytes) -> str:

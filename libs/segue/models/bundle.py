@@ -21,8 +21,9 @@ from google.protobuf.message import DecodeError
 from segue.contracts.v1 import registration_pb2
 from segue.image_rules import ImageRule, TextOnly
 from segue.models.errors import ModelFilesError, NoTokenizerError
+from segue.models.tokenizer_files import TOKENIZER, TOKENIZER_CONFIG, merged_files, read_json_object
 
-TOKENIZER = "tokenizer.json"
+GENERATION_CONFIG = "generation_config.json"
 CHAT_TEMPLATE = "chat_template.jinja"
 TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"
 IMAGES = "segue_images.json"
@@ -50,6 +51,8 @@ ToolCallParser = Literal[
     "deepseek_v41",
     "kimi_k2",
     "minimax_m2",
+    "muse",
+    "inkling",
 ]
 """The formats in which models write tool calls. With `generic`, the ingress's own prompt prescribes the format."""
 
@@ -59,9 +62,9 @@ MAX_TEMPLATE_BYTES = 256 << 10
 _MAX_CONFIG_BYTES = 8 << 20
 _MAX_FILE_BYTES = {
     TOKENIZER: MAX_BUNDLE_BYTES,
-    "tokenizer_config.json": _MAX_CONFIG_BYTES,
+    TOKENIZER_CONFIG: _MAX_CONFIG_BYTES,
     "config.json": _MAX_CONFIG_BYTES,
-    "generation_config.json": _MAX_CONFIG_BYTES,
+    GENERATION_CONFIG: _MAX_CONFIG_BYTES,
     CHAT_TEMPLATE: MAX_TEMPLATE_BYTES,
     TOOL_TEMPLATE: MAX_TEMPLATE_BYTES,
     IMAGES: _MAX_CONFIG_BYTES,
@@ -115,6 +118,7 @@ def read_bundle(
     aliases: Iterable[str] = (),
     default_chat_template_kwargs: Mapping[str, object] | None = None,
     images: ImageRule | TextOnly | None = None,
+    override_generation_config: Mapping[str, object] | None = None,
 ) -> Bundle:
     """Pack the files of a Hugging Face model folder, and the worker's settings of the same names.
 
@@ -127,9 +131,10 @@ def read_bundle(
         default_chat_template_kwargs: Default variables of the chat template.
         images: The rule that gives an image's tokens, or as `TextOnly` the reason why the model takes no images. With
             None, the bundle has no `IMAGES` file.
+        override_generation_config: Values that replace those in generation_config.json.
 
     Raises:
-        ModelFilesError: If there is no tokenizer.json, or a file is unreadable or too large.
+        ModelFilesError: If there is no tokenizer.json, or a file is unreadable, malformed or too large.
     """
     if not folder.is_dir():
         raise ModelFilesError(f"{folder} does not exist", "Give the folder of a Hugging Face model")
@@ -142,8 +147,12 @@ def read_bundle(
         paths.pop(TOOL_TEMPLATE, None)
         paths[CHAT_TEMPLATE] = chat_template
     files = {name: _read(path, _MAX_FILE_BYTES[name]) for name, path in paths.items()}
+    files |= merged_files(folder, tokenizer)
 
     # The generated files are sorted, so that equal settings give an equal digest.
+    if override_generation_config:
+        generation_config = {**read_json_object(folder / GENERATION_CONFIG), **override_generation_config}
+        files[GENERATION_CONFIG] = json.dumps(generation_config, sort_keys=True).encode()
     aliases = tuple(sorted(set(aliases)))
     settings = {
         "chat_template_date": chat_template_date,

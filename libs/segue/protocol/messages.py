@@ -178,7 +178,7 @@ class GenerationRequest:
     appended to `tokens`, and `max_new_tokens` is reduced.
 
     Attributes:
-        tenant_salt: The tenant's salt in hex. It is never logged.
+        tenant_salt: The tenant's salt in hex. It is never logged. To name KV cache, use `prefix_salt`.
         choice_index: Which of the client's `n` completions this is.
         deadline_ms: The longest wait for the next token, which every token renews. The router replaces 0 with the
             RPC's deadline or its own default. In an offer it is the time that is left, and a worker declines 0.
@@ -193,6 +193,7 @@ class GenerationRequest:
         prefetch: The request only brings a stream's KV cache onto the worker that will take the stream over.
         weights_hash: In a resubmitted stream, the weights hash of the variant that generated its tokens.
         refused_by: The workers that have refused to continue this stream. Only routers set this.
+        cache_salt: The digest of the client's `cache_salt`, or empty if it sent none.
     """
 
     request_id: str
@@ -216,6 +217,7 @@ class GenerationRequest:
     prefetch: bool = False
     weights_hash: str = ""
     refused_by: tuple[str, ...] = ()
+    cache_salt: str = field(default="", repr=False)
 
     def __post_init__(self) -> None:
         if type(self.tokens) is not TokenIds:
@@ -262,6 +264,18 @@ class GenerationRequest:
         8,000 and 1,100 tokens generated, the second quantum ends at 2,048, and the result is 2,048 - 1,100 = 948.
         """
         return min(self.max_new_tokens - generated, QUANTUM_TOKENS - generated % QUANTUM_TOKENS)
+
+    @property
+    def prefix_salt(self) -> str:
+        """The salt of the request's hash chain, in hex. Only requests with the same one may share KV cache.
+
+        Purges, budgets and the quarantine must use `tenant_salt` instead, because a client can vary this value at will.
+
+        Frozen (stored caches depend on it): the formula.
+        """
+        if not self.cache_salt:
+            return self.tenant_salt
+        return blake2b(f"{self.tenant_salt} {self.cache_salt}".encode(), digest_size=32).hexdigest()
 
     @property
     def tenant_tag(self) -> str:

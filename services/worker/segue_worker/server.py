@@ -177,7 +177,7 @@ async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:
         from segue_worker.engines.remote.factory import load_remote_engine
 
         remote = await load_remote_engine(settings)
-        service.on_close("vLLM server's client", remote.aclose)
+        service.on_close("remote server's client", remote.aclose)
         return remote
     # Imported here so that other engines run without PyTorch. That takes seconds, in which /healthz must answer.
     await asyncio.to_thread(importlib.import_module, "segue_worker.engines.native.factory")
@@ -205,6 +205,7 @@ def _read_bundle(settings: WorkerSettings, folder: Path | None, images: ImageRul
             settings.aliases,
             json.loads(settings.default_chat_template_kwargs or "{}"),
             images,
+            json.loads(settings.override_generation_config or "{}"),
         )
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error

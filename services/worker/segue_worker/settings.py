@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from pydantic import ByteSize, Field, FilePath, SecretStr, field_validator, model_validator
 
 from segue.models.bundle import MAX_ALIASES, ToolCallParser
+from segue.models.sampling_defaults import check_overrides
 from segue.models.template_variables import check_defaults
 from segue.s3.settings import Encryption, check_s3_settings
 from segue.service import machine
@@ -68,7 +69,7 @@ class WorkerSettings(ServiceSettings):
 
     engine: Annotated[Literal["native", "vllm", "remote", "echo"], MODEL] = Field(
         "native",
-        description="Inference engine: native (built in, on PyTorch), vllm, remote (a running `vllm serve`), "
+        description="Inference engine: native (built in, on PyTorch), vllm, remote (a vLLM or SGLang server), "
         "or echo, which only repeats the prompt",
     )
     model: Annotated[str, MODEL] = Field(
@@ -96,8 +97,14 @@ class WorkerSettings(ServiceSettings):
     default_chat_template_kwargs: Annotated[str, MODEL] = Field(
         "", max_length=1 << 16, description="JSON object of chat template variables, which a request can override"
     )
+    override_generation_config: Annotated[str, MODEL] = Field(
+        "",
+        max_length=1 << 16,
+        description="JSON object of sampling defaults, such as temperature and max_new_tokens, that replace those in "
+        "the model's generation_config.json",
+    )
     tool_call_parser: Annotated[ToolCallParser | None, MODEL] = Field(
-        None, description="Format of the model's tool calls; unset: detected from the chat template"
+        None, description="Format of the model's tool calls; unset: detected from the chat template, or else generic"
     )
     cache_dir: Annotated[Path, MODEL] = Field(
         Path("~/.cache/segue"), description="Folder for downloads from a bucket, and links to Hugging Face downloads"
@@ -139,14 +146,14 @@ class WorkerSettings(ServiceSettings):
         "", description="Arguments of `vllm serve`, as in --vllm-args='--tensor-parallel-size 2'"
     )
 
-    engine_url: Annotated[str, REMOTE] = Field("", description="URL of the vLLM server, such as http://127.0.0.1:8000")
+    engine_url: Annotated[str, REMOTE] = Field(
+        "", description="URL of the vLLM or SGLang server, such as http://127.0.0.1:8000"
+    )
     engine_model: Annotated[str, REMOTE] = Field(
-        "", description="The model's name on the vLLM server; unset: the one that matches model or served_model_name"
+        "", description="The model's name on the server; unset: the one that matches model or served_model_name"
     )
-    engine_api_key: Annotated[SecretStr, REMOTE] = Field(SecretStr(""), description="The vLLM server's API key")
-    engine_ca_file: Annotated[FilePath | None, REMOTE] = Field(
-        None, description="PEM file of the vLLM server's private CA"
-    )
+    engine_api_key: Annotated[SecretStr, REMOTE] = Field(SecretStr(""), description="The server's API key")
+    engine_ca_file: Annotated[FilePath | None, REMOTE] = Field(None, description="PEM file of the server's private CA")
 
     echo_prefill_ms: Annotated[float, ECHO] = Field(
         0.05, ge=0, le=1_000, description="Simulated prefill time per prompt token, in milliseconds"
@@ -317,6 +324,15 @@ class WorkerSettings(ServiceSettings):
         text = value if isinstance(value, str) else json.dumps(value, default=str)
         if text:
             check_defaults(text)  # Raises ValueError unless it is a JSON object of valid template variables.
+        return text
+
+    @field_validator("override_generation_config", mode="before", json_schema_input_type=str | dict[str, Any])
+    @classmethod
+    def _check_generation_config(cls, value: object) -> str:
+        """A config file may give a table instead of JSON text."""
+        text = value if isinstance(value, str) else json.dumps(value, default=str)
+        if text:
+            check_overrides(text)
         return text
 
     @field_validator("vllm_args")

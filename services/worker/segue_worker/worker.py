@@ -71,7 +71,6 @@ class Worker:
         self.registration = registration
 
         info = engine.describe()
-        model = info.model
         config = WorkerConfig(
             max_requests=settings.max_requests,
             lanes=info.lanes,
@@ -83,7 +82,7 @@ class Worker:
         # No router addresses epoch 0, so offers are declined until `register` sets the real epoch.
         self.machine = WorkerMachine(
             epoch=0,
-            contexts={model.fingerprint: model.max_context},
+            contexts={model.fingerprint: model.max_context for model in info.models.values()},
             config=config,
             tokenizer=bundle.tokenizer if bundle else "",
         )
@@ -136,9 +135,9 @@ class Worker:
             StartError: If the catalog is unavailable or rejects the worker.
         """
         self.observer.address = address
-        info = self.engine.describe()
+        models = self.engine.describe().models
         epoch = await self.registration.register(
-            self.observer.endpoint(), [info.model], [info.served_model_name], self.settings.startup_wait_s
+            self.observer.endpoint(), list(models.values()), list(models), self.settings.startup_wait_s
         )
         self.interpreter.set_epoch(epoch)
         self.storage.peer_server.epoch = epoch

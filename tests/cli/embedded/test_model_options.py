@@ -27,6 +27,7 @@ def test_each_model_gets_its_own_settings() -> None:
         ("--default-chat-template-kwargs", 'a={"tools": []}', "tools is set by the server; remove it"),
         ("--default-chat-template-kwargs", 'a={"thinking": "false"}', "give true or false"),
         ("--default-chat-template-kwargs", 'a={"reasoning_effort": "hgih"}', "give one of none, minimal"),
+        ("--override-generation-config", 'a={"max_tokens": 9}', "max_tokens would have no effect"),
         ("--tokenizer", "a=missing.json", "does not point to a file"),
         ("--tool-call-parser", "a=qwen", "'qwen3_coder'"),
     ],

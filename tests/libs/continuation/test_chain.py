@@ -1,6 +1,8 @@
 """The prefix hash chain gives each prefix the same hash however it is computed."""
 
+import ast
 from itertools import islice
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -124,6 +126,15 @@ def test_invalid_start_is_rejected(start):
             make(ROOT, [1], start)
     with pytest.raises(IdentityError, match=str(start)):
         Chain(ROOT, start)
+
+
+def test_routers_and_workers_start_every_chain_from_the_prefix_salt():
+    """`tenant_salt` would fit there too, and silently let all cache salts share a cache."""
+    services = Path(__file__).parents[3] / "services"
+    sources = [path.read_text() for name in ("router", "worker") for path in (services / name).rglob("*.py")]
+    nodes = (node for source in sources if "root(" in source for node in ast.walk(ast.parse(source)))
+    calls = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func).split(".")[-1] == "root"]
+    assert calls and [text for text in map(ast.unparse, calls) if "prefix_salt" not in text] == []
 
 
 def test_root_depends_on_model_and_tenant():

@@ -3,6 +3,7 @@
 import copy
 import json
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from blake3 import blake3
 from segue.continuation import chain, fingerprint, hashing, layout, tenancy
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.object_format import ObjectMetadata
+from segue.protocol.messages import GenerationRequest
 from tests.libs.continuation import reference
 from tests.support.objects import encode_object, encode_pages
 
@@ -108,6 +110,17 @@ def test_every_domain_hashes_as_the_reference(domain):
     fields = ("", "é", 0, 2**64 - 1, bytes(32), memoryview(b"abc"))
     raw = (b"", "é".encode(), bytes(8), b"\xff" * 8, bytes(32), b"abc")
     assert hashing.derive(domain, *fields) == reference.derive(domain, *raw)
+
+
+def test_a_cache_salt_changes_only_the_hashes_of_the_requests_that_have_it():
+    plain = GenerationRequest("r", "m", [1], output_start=1, max_new_tokens=1, tenant_salt=IDS["salt"])
+    assert chain.root(IDS["fingerprint"], plain.prefix_salt, NATIVE_CHUNKING) == IDS["root"]
+
+    digest = tenancy.cache_salt_digest(IDS["salt"], "é")
+    assert digest == reference.derive("cache salt", bytes.fromhex(IDS["salt"]), "é".encode()).hex()
+    salted = replace(plain, cache_salt=digest)
+    assert salted.prefix_salt == "4d387a374875c7f471dc13335f1754d266543b7d84c95003244b962e9f426b00"
+    assert salted.tenant_tag == plain.tenant_tag
 
 
 def test_blake3_matches_its_official_vectors():

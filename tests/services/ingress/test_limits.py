@@ -214,7 +214,7 @@ def test_a_full_token_cache_takes_only_what_it_needs_from_the_least_recently_use
         for key in range(6):
             cache.put(scope, bytes([key]), piece)
             assert cache.size_bytes <= 16 << 20
-    kept = [list(b"".join(cache.table(scope).entries)) for scope in scopes]
+    kept = [[key for key in range(6) if bytes([key]) in cache.table(scope)] for scope in scopes]
     # Each tenant adds 6 MiB, and all together may have 16. The keys are listed for each tenant, from the oldest.
     assert kept == [[], [3, 4, 5], [*range(6)], [*range(6)]]
 

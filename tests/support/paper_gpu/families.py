@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import string
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -27,6 +27,7 @@ class Family:
         parsers: The recipe's tool call parser and reasoning parser, as far as it has them.
         needed_flags: What must be added for stock vLLM to start on these GPUs.
         has_tokenizer: Whether the model has a tokenizer.json. Otherwise the user must give the worker a converted one.
+        dflash: The shape of a DFlash drafter. vLLM finds it in the model's subfolder of that name.
     """
 
     name: str
@@ -36,6 +37,7 @@ class Family:
     parsers: tuple[str, ...]
     needed_flags: str = ""
     has_tokenizer: bool = True
+    dflash: shapes.Shape | None = None
 
     def __str__(self) -> str:
         return self.name.replace(" ", "-")
@@ -57,13 +59,20 @@ class Family:
         The cost of a grammar depends on the number of tokens, so `full_vocabulary` adds words up to the model's own.
         """
         write_tiny_without_weights(folder)
-        (folder / "config.json").write_text(json.dumps(self.shape))
-        save_file({"vision": np.zeros(1, np.float32)}, folder / "model.safetensors")
+        _write_shape(folder, self.shape)
+        if self.dflash:
+            _write_shape(folder / "dflash", self.dflash)
         if full_vocabulary:
             _add_words(folder / "tokenizer.json", self.shape.get("text_config", self.shape)["vocab_size"])
         if not self.has_tokenizer:
             (folder / "tokenizer.json").rename(folder / CONVERTED_TOKENIZER)
         return folder
+
+
+def _write_shape(folder: Path, shape: shapes.Shape) -> None:
+    folder.mkdir(exist_ok=True)
+    (folder / "config.json").write_text(json.dumps(shape))
+    save_file({"vision": np.zeros(1, np.float32)}, folder / "model.safetensors")
 
 
 def _add_words(file: Path, size: int) -> None:
@@ -80,8 +89,21 @@ def _add_words(file: Path, size: int) -> None:
     file.write_text(json.dumps(tokenizer))
 
 
+def _drafts(method: str, tokens: int) -> str:
+    return f"--speculative-config.method={method} --speculative-config.num_speculative_tokens={tokens}"
+
+
 def _mtp(tokens: int) -> str:
-    return f"--speculative-config.method=mtp --speculative-config.num_speculative_tokens={tokens}"
+    return _drafts("mtp", tokens)
+
+
+def _with_dflash(family: Family, window: int | None = None) -> Family:
+    return replace(
+        family,
+        name=f"{family.name} with DFlash",
+        engine_flags=f"{family.engine_flags} {_drafts('dflash', 7)}",
+        dflash=shapes.dflash_drafter(family.shape, window),
+    )
 
 
 _TRUST = "--trust-remote-code"
@@ -151,3 +173,15 @@ FAMILIES = (
     Family("Hy3", shapes.HY3, "H200", f"-tp 8 {_mtp(2)}", ("hy_v3", "hy_v3")),
     NEMOTRON_3,
 )
+
+DEEPSEEK_V4_DSPARK = replace(
+    DEEPSEEK_V4,
+    name="DeepSeek V4 Flash with DSpark",
+    shape=shapes.DEEPSEEK_V4_FLASH_DSPARK,
+    engine_flags=DEEPSEEK_V4.engine_flags.replace(
+        _mtp(2), f"{_drafts('dspark', 7)} --speculative-config.draft_sample_method=probabilistic"
+    ),
+)
+GEMMA4_DFLASH = _with_dflash(GEMMA4, window=2_048)
+# The drafter leaves one H100 too little memory for the whole context.
+QWEN3_5_27B_DFLASH = _with_dflash(replace(QWEN3_5_27B, needed_flags="--max-num-seqs 32 --max-model-len 131072"))

@@ -73,6 +73,20 @@ def _qwen3_5(kind: str, layers: int, width: int, heads: tuple[int, int], value_h
     }
 
 
+def dflash_drafter(target: Shape, window: int | None = None) -> Shape:
+    """Return a typical DFlash drafter, which is not a published one. Four of its five layers have the `window`."""
+    text = target.get("text_config", target)
+    drafter = _qwen3(5, text["hidden_size"], 32, 12_288) | {
+        "architectures": ["DFlashDraftModel"],
+        "vocab_size": text["vocab_size"],
+        "dflash_config": {"mask_token_id": 0, "target_layer_ids": [1, 9, 17, 25, 33]},
+    }
+    if window:
+        layer_types = _full_attention_every(5, 5, "sliding_attention")
+        drafter |= {"use_sliding_window": True, "sliding_window": window, "layer_types": layer_types}
+    return drafter
+
+
 QWEN3_8B = _qwen3(36, 4096, 32, 12_288)
 QWEN3_32B = _qwen3(64, 5120, 64, 25_600)
 
@@ -128,6 +142,14 @@ DEEPSEEK_V4_FLASH = _model(
     {"n_routed_experts": 256, "n_shared_experts": 1, "num_experts_per_tok": 6, "moe_intermediate_size": 2048},
     {"num_hash_layers": 3, "hc_mult": 4, "expert_dtype": "fp4", "quantization_config": _FP8 | {"scale_fmt": "ue8m0"}},
 )
+
+# The release whose DSpark drafter, of three layers, is among the model's own weights.
+DEEPSEEK_V4_FLASH_DSPARK = DEEPSEEK_V4_FLASH | {
+    "compress_ratios": [*DEEPSEEK_V4_FLASH["compress_ratios"], 0, 0],
+    "dspark_target_layer_ids": [40, 41, 42],
+    "dspark_markov_rank": 256,
+    "dspark_noise_token_id": 0,
+}
 
 GLM_5_2 = _model(
     "GlmMoeDsaForCausalLM",

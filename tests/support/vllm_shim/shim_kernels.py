@@ -21,8 +21,8 @@ def store(key, value, key_cache, value_cache, slots, cache_dtype, *scales):
 
 
 def attend(*, q, k, v, out, cu_seqlens_q, seqused_k, block_table, softmax_scale, window_size, softcap, sinks, **rest):
-    """Causal attention over the cache. It reads no block that has left the window."""
-    assert rest["causal"] is True and rest["alibi_slopes"] is None
+    """Attention over the cache. It reads no block that has left the window."""
+    assert isinstance(rest["causal"], bool) and rest["alibi_slopes"] is None
     assert rest["chunk_lookback"] < 0 and rest["rswa_window"] is None
     starts = cu_seqlens_q.tolist()
     rows = zip(starts, starts[1:], seqused_k.tolist(), block_table, strict=False)
@@ -38,7 +38,7 @@ def attend(*, q, k, v, out, cu_seqlens_q, seqused_k, block_table, softmax_scale,
         if softcap:
             scores = softcap * torch.tanh(scores / softcap)
         distance = queries[:, None] - positions
-        ahead = distance < 0
+        ahead = distance < (0 if rest["causal"] else -window)
         for first, last in () if rest["mm_prefix_range"] is None else rest["mm_prefix_range"][row].tolist():
             ahead &= ~((queries[:, None] >= first) & (positions <= last))  # An image's tokens see each other.
         scores.masked_fill_(ahead | (distance > window), -torch.inf)
@@ -52,6 +52,20 @@ def attend_latent(out, queries, cache, scale, tables, lengths):
     for row, (table, length) in enumerate(zip(tables, lengths.tolist(), strict=False)):
         latents = cache[_locate(table, torch.arange(length), cache.shape[1])].float()
         out[row] = (queries[row].float() @ latents.T * scale).softmax(-1) @ latents[:, : out.shape[-1]]
+
+
+def rms_norm(out, x, weight, epsilon):
+    """A `weight` with two axes has a row for each layer, which is the first axis of `x`."""
+    weight = weight[:, None, None] if weight.ndim == 2 else weight
+    out.copy_(torch.nn.functional.rms_norm(x.float(), x.shape[-1:], eps=epsilon) * weight)
+
+
+def rotate(positions, query, key, head_size, cos_sin_cache, is_neox):
+    """Apply RoPE in place to [tokens, heads * size]."""
+    assert key is None and is_neox and cos_sin_cache.shape[1] == head_size
+    cos, sin = cos_sin_cache[positions][:, None].chunk(2, -1)
+    first, second = query.view(len(query), -1, head_size).chunk(2, -1)
+    query.copy_(torch.cat([first * cos - second * sin, second * cos + first * sin], -1).flatten(1))
 
 
 def delta_rule_inputs(*, conv_output, a, b, A_log, dt_bias, head_k_dim, head_v_dim, beta_scale=1.0, **rest):

@@ -64,6 +64,15 @@ def _attend_in_pytorch(module):
     module.triton_reshape_and_cache_flash = shim_kernels.store
 
 
+@after_import("vllm._custom_ops")
+def _project_drafter_context_in_pytorch(module):
+    """DFlash and DSpark drafters call these kernels even when custom ops are off."""
+    import shim_kernels
+
+    module.rms_norm = shim_kernels.rms_norm
+    module.rotary_embedding = shim_kernels.rotate
+
+
 @after_import("vllm.model_executor.layers.mamba.gdn.qwen_gdn_linear_attn")
 def _apply_delta_rule_in_pytorch(module):
     """The originals refuse float32, refuse CPU tensors, or are slow."""
@@ -102,3 +111,14 @@ def _decode_images_with_pillow(module):
     from transformers.image_utils import load_image
 
     module.load_image_as_tensor = load_image
+
+
+@after_import("vllm.v1.kv_offload.cpu.platforms.factory")
+def _offload_without_a_gpu(module):
+    module.DeviceRuntimeFactory.register(module.PlatformEnum.CPU, "shim_offloading", "CpuRuntime")
+
+
+@after_import("vllm.utils.cpu_resource_utils")
+def _share_numa_nodes(module):
+    """Each data-parallel rank would need a NUMA node of its own."""
+    module.get_visible_memory_node = lambda *_: module.get_memory_affinity()

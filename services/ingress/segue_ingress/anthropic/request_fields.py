@@ -28,7 +28,7 @@ from segue_ingress.anthropic.blocks import (
     UserBlock,
 )
 from segue_ingress.conversation.constraints import NamedTool, ToolChoice
-from segue_ingress.http.fields import Body, ImagePart, Items, Metadata, invalid, unsupported
+from segue_ingress.http.fields import Body, ImagePart, Items, Metadata, SaltedBody, invalid, unsupported
 from segue_ingress.http.omissions import OrOmitted, check_forced_call, keep_images, kept, omit_other_types
 from segue_ingress.inference.request import MAX_STOP_CHARACTERS, MAX_STOP_STRINGS
 
@@ -98,7 +98,7 @@ class ContextManagement(Body):
     edits: Items[Annotated[OrOmitted | ClearThinking, omit_other_types("clear_thinking_20251015")]] | None = None
 
 
-class PromptBody(Cacheable):
+class PromptBody(Cacheable, SaltedBody):
     """The body of POST /v1/messages/count_tokens."""
 
     model: Name
@@ -172,4 +172,3 @@ class MessagesBody(PromptBody):
     compaction: Annotated[Any, unsupported("the client must compact its own conversation")] = None
     resumption: Annotated[Any, unsupported("a prefill continues an answer instead", {"type": "disabled"})] = None
     thread: Annotated[Any, unsupported("only /v1/responses stores conversations")] = None
-    cache_salt: Annotated[Any, unsupported("caches are isolated by tenant")] = None

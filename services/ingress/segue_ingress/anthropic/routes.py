@@ -39,6 +39,7 @@ async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | 
     exchange.response.headers["request-id"] = exchange.request_id
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.read_json(MessagesBody)
+    tenant = tenant.with_cache_salt(body.cache_salt)
     images = await take_images(api, exchange, tenant, body.model)
     request = await exchange.offload_if_large(partial(_to_request, body))
     generation = await prepare(api, exchange, tenant, request, images)
@@ -62,6 +63,7 @@ async def count_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
     exchange.response.headers["request-id"] = exchange.request_id
     tenant = api.authenticate(exchange)
     body = await exchange.read_json(PromptBody)
+    tenant = tenant.with_cache_salt(body.cache_salt)
     model = await api.find_model(body.model, exchange)
     await take_images(api, exchange, tenant, body.model, counting=True)
     conversation = await exchange.offload_if_large(partial(to_conversation, body))

@@ -53,14 +53,16 @@ class JsonArguments:
     Attributes:
         raw_quote: Empty for standard JSON. Otherwise it delimits strings, which then have no escapes. Keys then have no
             quotes, and there are no spaces, as in Gemma 4's `{city:<|"|>Paris<|"|>,days:3}`.
+        space: The text after each comma and colon of standard JSON.
     """
 
     raw_quote: str = ""
+    space: str = " "
 
     def spell(self, value: Any) -> str:
         """Write a value in this notation."""
         if not self.raw_quote:
-            return json.dumps(value, ensure_ascii=False)
+            return json.dumps(value, ensure_ascii=False, separators=("," + self.space, ":" + self.space))
         if isinstance(value, dict):
             return "{" + ",".join(f"{key}:{self.spell(item)}" for key, item in value.items()) + "}"
         if isinstance(value, list):
@@ -123,13 +125,19 @@ class CallFormat:
         arguments: The notation of the arguments.
         tail: The text after a call's arguments.
         separator: The text between calls, or None if an answer has only one.
-        closing: The text after the last call, including any `end_marker`.
+        closing: The text after the last call, including any `end_marker`. With `channels`, it also follows content.
         turn_ends: The tokens that end the model's turn, whether or not its configuration lists them.
         reasoning: The family's markers for reasoning. If it is None, the model's chat template is searched for one of
             `REASONING_FORMATS`.
         reasoning_recurs: Whether reasoning may begin anywhere in an answer, even if the prompt has closed it.
         channels: Whether an answer is a series of messages whose headers give their kind, as in gpt-oss's Harmony.
-        content_opening: The markup that begins an answer's content. Only Harmony has any.
+            `reasoning.end` then separates any two messages.
+        content_opening: With `channels`, the header of the message that has the answer's content.
+        commentary_opening: With `channels`, the header of a message with text that precedes calls.
+        recipient: With `channels`, the text by which a call's header names the tool once more, with `%s` for the name.
+            `start_marker` then ends that header, and `end_marker` ends any message. Harmony's `head` is its header.
+        name_suffixes: Whether the model may append a dot and any word to a tool's name, because the template lists the
+            tool as `weather.*`.
     """
 
     start_marker: str
@@ -149,6 +157,9 @@ class CallFormat:
     reasoning_recurs: bool = False
     channels: bool = False
     content_opening: str = ""
+    commentary_opening: str = ""
+    recipient: str = ""
+    name_suffixes: bool = False
 
     @property
     def json_calls(self) -> bool:
@@ -159,8 +170,19 @@ class CallFormat:
     def markers(self) -> list[str]:
         """The parts that a tokenizer may have as single, possibly special, tokens."""
         texts = [self.start_marker, self.end_marker, self.head, self.id_marker, self.tail, self.content_opening]
+        texts.append(self.separator or "")
         texts += vars(self.arguments).values()  # Every field of either notation is a text of markup.
         return find_markers(*texts)
+
+    @property
+    def text_headers(self) -> tuple[str, str, str]:
+        """With `channels`, the headers of the messages that are no calls: reasoning, commentary and content."""
+        assert self.reasoning is not None
+        return self.reasoning.start, self.commentary_opening, self.content_opening
+
+    def header(self, name: str) -> str:
+        """Return the text before the `head` of a call to this tool. It is empty unless the format has a `recipient`."""
+        return self.recipient % name + self.start_marker if self.recipient else ""
 
     def spell(self, calls: Sequence[tuple[str, dict[str, Any] | str]]) -> str:
         """Write calls, given as names and arguments. Arguments that are a string are written as they are."""
@@ -168,7 +190,7 @@ class CallFormat:
         for number, (name, arguments) in enumerate(calls):
             full_name = self.name_prefix + name + (f":{number}" if self.numbered else "")
             written = arguments if isinstance(arguments, str) else self.arguments.spell(arguments)
-            texts.append(self.head % full_name + written + self.tail)
+            texts.append(self.header(name) + self.head % full_name + written + self.tail)
         return self.opening + (self.separator or "").join(texts) + self.closing
 
 
@@ -248,6 +270,37 @@ HARMONY = CallFormat(  # https://cookbook.openai.com/articles/openai-harmony
     reasoning=ReasoningFormat("<|channel|>analysis<|message|>", "<|end|><|start|>assistant"),
     channels=True,
     content_opening="<|channel|>final<|message|>",
+    commentary_opening="<|channel|>commentary<|message|>",
+)
+MUSE = CallFormat(
+    recipient=" to=%s",
+    start_marker="<|message|>",
+    end_marker="<|eom|>",
+    head='<atem:function_calls>\n<atem:invoke name="%s">\n',
+    name_suffixes=True,
+    arguments=TaggedArguments('<atem:parameter name="%s">', "</atem:parameter>\n"),
+    tail="</atem:invoke>\n</atem:function_calls>",
+    separator="<|eom|><|start|>assistant",
+    turn_ends=("<|eot|>",),
+    reasoning=ReasoningFormat(" to=self<|message|>", "<|eom|><|start|>assistant"),
+    channels=True,
+    content_opening=" to=user<|message|>",
+    commentary_opening=" to=commentary<|message|>",
+)
+INKLING = CallFormat(
+    recipient="%s",
+    start_marker="<|content_invoke_tool_json|>",
+    end_marker="<|end_message|>",
+    head='{"name":"%s","args":',
+    arguments=JsonArguments(space=""),
+    tail="}",
+    separator="<|end_message|><|message_model|>",
+    closing="<|end_message|>",
+    turn_ends=("<|content_model_end_sampling|>",),
+    reasoning=ReasoningFormat("<|content_thinking|>", "<|end_message|><|message_model|>"),
+    channels=True,
+    content_opening="<|content_text|>",
+    commentary_opening="<|content_text|>",
 )
 GEMMA4 = _one_call_per_block(
     "<|tool_call>",
@@ -319,5 +372,7 @@ CALL_FORMATS = {
     "deepseek_v41": _dsml("calls", " "),
     "kimi_k2": KIMI_K2,
     "minimax_m2": MINIMAX_M2,
+    "muse": MUSE,
+    "inkling": INKLING,
 }
 """The formats by the names that logs and the workers' `tool_call_parser` setting use."""

@@ -48,7 +48,7 @@ from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.formats import JsonArguments, TaggedArguments
 from segue_ingress.grammars.branches import Branch, branches, extract
 from segue_ingress.grammars.lark import LarkBuilder, quantifier, quote
-from segue_ingress.grammars.schemas import Json, prepare_parameters
+from segue_ingress.grammars.schemas import Json, prepare_parameters, with_space
 from segue_ingress.grammars.string_formats import STRING_FORMATS
 from segue_ingress.grammars.tagged_strings import tagged_string_regex
 from segue_ingress.parsing.value_types import parameter_types
@@ -137,8 +137,8 @@ class ArgumentGrammar:
             case TaggedArguments() as tags:
                 root_branches = branches(self._root, self._root)
                 expression = self._either(self._tagged_arguments(tags, branch) for branch in root_branches)
-            case JsonArguments(raw_quote=""):
-                expression = self._lark.subgrammar({"json_schema": self._root})
+            case JsonArguments(raw_quote="", space=space):
+                expression = self._lark.subgrammar({"json_schema": with_space(self._root, space)})
             case JsonArguments(raw_quote):
                 expression = self._raw_json_value(raw_quote, self._root)
         if expression is None:

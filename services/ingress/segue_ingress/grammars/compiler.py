@@ -56,16 +56,18 @@ _TOO_COMPLEX = _Refused(
 class GrammarCompiler(ChildProcess):
     """Compiles one grammar at a time. Tenants share its time equally.
 
-    An agent sends the same tools at every step, so recent grammars are cached. Tenants share no entries, or the time
-    of a request would reveal another tenant's schemas.
+    An agent sends the same tools at every step, so recent grammars are cached. Tenants and cache salts share no
+    entries, or the time of a request would reveal another client's schemas.
     """
 
     def __init__(self) -> None:
         super().__init__(compiler_process.__name__)
         self._permit = FairSemaphore()
-        self._cache: LRUCache[tuple[str, bytes], str] = LRUCache(_CACHE_BYTES, getsizeof=_entry_bytes)
+        self._cache: LRUCache[tuple[str, str, bytes], str] = LRUCache(_CACHE_BYTES, getsizeof=_entry_bytes)
 
-    async def compile(self, plan: OutputPlan, tenant_id: str, constraint_param: str = "response_format") -> str:
+    async def compile(
+        self, plan: OutputPlan, tenant_id: str, constraint_param: str = "response_format", cache_salt: str = ""
+    ) -> str:
         """Return the plan's serialized grammar, or an empty string if it needs none.
 
         `constraint_param` is the request field that an error in the plan's constraint is attributed to.
@@ -79,7 +81,7 @@ class GrammarCompiler(ChildProcess):
         if not plan.fully_constrained:
             plan = plan.with_only_strict_schemas()
 
-        key = (tenant_id, _digest(plan))
+        key = (tenant_id, cache_salt, _digest(plan))
         if key in self._cache:
             return self._cache[key]
         try:

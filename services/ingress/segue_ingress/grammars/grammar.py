@@ -47,7 +47,7 @@ from llguidance import regex_to_lark
 from llguidance.gbnf_to_lark import any_to_lark
 
 from segue_ingress.conversation.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
-from segue_ingress.conversation.formats import BARE_CALL
+from segue_ingress.conversation.formats import BARE_CALL, CallFormat
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.grammars.argument_grammar import ArgumentGrammar
 from segue_ingress.grammars.lark import LarkBuilder, quantifier, quote
@@ -61,7 +61,6 @@ _OPTIONAL_NEWLINE = r'"\n"?'
 _OPENING_BRACE = '"{"'
 _NOT_BRACE_OR_NEWLINE = r"/[^{\n]/"
 _CALL_NUMBER = "/[0-9]{1,6}/"
-_HARMONY_COMMENTARY_HEADER = "<|channel|>commentary<|message|>"
 
 
 def build_grammar(plan: OutputPlan) -> str:
@@ -74,8 +73,8 @@ def build_grammar(plan: OutputPlan) -> str:
     lark = LarkBuilder(plan.marker_ids, plan.textual_markers)
     if plan.fully_constrained:  # It demands a call or has an output format.
         answer = lark.rule(_calls_or_content(lark, plan))
-    elif plan.call_format.channels:  # Only gpt-oss's format, Harmony, has channels.
-        answer = lark.rule(_harmony_messages(lark, plan))
+    elif plan.call_format.channels:
+        answer = lark.rule(_messages(lark, plan))
     else:
         answer = lark.rule(_text_and_calls(lark, plan))
 
@@ -90,14 +89,14 @@ def build_grammar(plan: OutputPlan) -> str:
 
 def _reasoning_and_end(lark: LarkBuilder, plan: OutputPlan, end: str) -> str:
     """Return the expression for free reasoning, its end marker, and the line breaks after that."""
-    is_harmony = plan.call_format.channels
+    has_channels = plan.call_format.channels
     # The model may plan calls while it reasons, so their control tokens are allowed, without any constraint. A
     # terminal cannot match such a token, so the reasoning has two parts: all text up to the last such token, and the
     # terminal from there to the end marker.
-    text_and_tokens = "" if is_harmony else lark.text_with_tokens(end)
+    text_and_tokens = "" if has_channels else lark.text_with_tokens(end)
     last_text = lark.followed_by(lark.text_without(end), end)
     # Free text can begin with line breaks anyway. An answer that is constrained from its first character cannot.
-    needs_newlines = not is_harmony and (plan.fully_constrained or plan.call_format.bare)
+    needs_newlines = not has_channels and (plan.fully_constrained or plan.call_format.bare)
     newlines = _UP_TO_TWO_NEWLINES if needs_newlines else ""
     return f"{text_and_tokens} {last_text} {newlines}"
 
@@ -113,9 +112,14 @@ def _calls_or_content(lark: LarkBuilder, plan: OutputPlan) -> str:
         answers.append(f"{calls} {newline}")
     if plan.constraint is not None and not plan.forced:
         content = lark.subgrammar(_content_grammar(plan.constraint))
-        # `content_opening` is empty except in Harmony, where it is the header `<|channel|>final<|message|>`.
-        answers.append(f"{lark.spell(call_format.content_opening)} {content}")
+        answers.append(_final_message(lark, call_format, content) if call_format.channels else content)
     return " | ".join(answers)
+
+
+def _final_message(lark: LarkBuilder, call_format: CallFormat, content: str) -> str:
+    """Return the expression for the message around `content`, in a format with channels."""
+    closing = f"({lark.spell(call_format.closing)})?" if call_format.closing else ""
+    return f"{lark.spell(call_format.content_opening)} {content} {closing}"
 
 
 def _text_and_calls(lark: LarkBuilder, plan: OutputPlan) -> str:
@@ -170,10 +174,10 @@ def _text_and_calls(lark: LarkBuilder, plan: OutputPlan) -> str:
     return " | ".join(cases)
 
 
-def _harmony_messages(lark: LarkBuilder, plan: OutputPlan) -> str:
-    """Return the expression for gpt-oss's messages: any reasoning and commentary, and then a call or the content.
+def _messages(lark: LarkBuilder, plan: OutputPlan) -> str:
+    """Return the expression for a series of messages: any reasoning and commentary, and then calls or the content.
 
-    Each message has a header that names its channel. This answer has two messages:
+    Each message has a header that names its channel. This answer of gpt-oss has two messages:
 
         <|channel|>analysis<|message|>It is a greeting.<|end|><|start|>assistant<|channel|>final<|message|>Hello!
     """
@@ -181,16 +185,16 @@ def _harmony_messages(lark: LarkBuilder, plan: OutputPlan) -> str:
     assert call_format.reasoning is not None
     message_end = call_format.reasoning.end  # It ends commentary as well.
     text = lark.text_without(message_end)
-    call = _calls(lark, plan, call_format.opening, several=False)
+    calls = _calls(lark, plan, call_format.opening, several=True)
+    final_message = _final_message(lark, call_format, text)
     # The plan lacks the final message's header if the prompt ends inside that message. Only the message's text can
-    # follow then, so `call` stays unused.
+    # follow then, so `calls` stays unused.
     if not call_format.content_opening:
-        return text
+        return final_message
 
-    header = f"{lark.spell(call_format.reasoning.start)} | {lark.spell(_HARMONY_COMMENTARY_HEADER)}"
+    header = f"{lark.spell(call_format.reasoning.start)} | {lark.spell(call_format.commentary_opening)}"
     earlier_message = f"({header}) {lark.followed_by(text, message_end)}"
-    final_message = f"{lark.spell(call_format.content_opening)} {text}"
-    return f"({earlier_message})* ({call} | {final_message})"
+    return f"({earlier_message})* ({calls} | {final_message})"
 
 
 def _calls(lark: LarkBuilder, plan: OutputPlan, opening: str, *, several: bool) -> str:
@@ -203,7 +207,8 @@ def _calls(lark: LarkBuilder, plan: OutputPlan, opening: str, *, several: bool) 
     before_name, after_name = call_format.head.split("%s")
     alternatives = []  # One for each tool.
     for name, parameters in plan.tools.items():
-        through_name = before_name + call_format.name_prefix + name  # The prefix is `functions.` or empty.
+        # The prefix is `functions.` or empty.
+        through_name = call_format.header(name) + before_name + call_format.name_prefix + name
         if call_format.numbered:  # Kimi K2 numbers its calls, as in `functions.weather:0`.
             head = f"{lark.spell(through_name + ':')} {_CALL_NUMBER} {lark.spell(after_name)}"
         else:

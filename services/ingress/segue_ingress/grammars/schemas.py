@@ -84,6 +84,12 @@ def prepare_schema(source: JsonSchema) -> Json:
     return schema | {"x-guidance": _LLGUIDANCE_OPTIONS | {"lenient": not source.strict}}
 
 
+def with_space(prepared: Json, space: str) -> Json:
+    """Return a prepared schema whose JSON has `space` after each comma and colon."""
+    separators = {"item_separator": "," + space, "key_separator": ":" + space}
+    return prepared | {"x-guidance": prepared["x-guidance"] | separators}
+
+
 def prepare_parameters(source: JsonSchema) -> Json:
     """Like `prepare_schema`, for a tool's arguments. They are an object, which is empty if there are no parameters."""
     schema = prepare_schema(source)

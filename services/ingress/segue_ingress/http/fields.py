@@ -30,6 +30,7 @@ from pydantic import (
     TypeAdapter,
     ValidationError,
     WithJsonSchema,
+    field_validator,
     model_validator,
 )
 from pydantic.fields import FieldInfo
@@ -44,6 +45,7 @@ T = TypeVar("T")
 BodyT = TypeVar("BodyT", bound="Body")
 
 IGNORED_FIELDS_HEADER = "x-segue-ignored-fields"
+_MAX_CACHE_SALT_CHARACTERS = 1_024
 _BLANKS: tuple[object, ...] = (None, "", [], {}, [""])
 MEDIA_NOTE = "[An image or file was left out here, because this model cannot read it.]"
 
@@ -64,19 +66,41 @@ class Body(BaseModel):
         """Drop the blank values that mean an omitted field, and let 40.0 pass as an integer, as JSON Schema does."""
         if not isinstance(data, dict):
             return data
-        known = cls._fields_by_key()
         normalized = {}
         for key, value in data.items():
-            if value in _BLANKS and key in known and _means_omitted(known[key], _BLANKS.index(value)):
+            if value in _BLANKS and cls._is_omitted(key, value):
                 continue
             # Clients get such numbers from sliders, or from arithmetic such as `context / 2`.
             normalized[key] = int(value) if isinstance(value, float) and value.is_integer() else value
         return normalized
 
     @classmethod
+    def _is_omitted(cls, key: str, blank: object) -> bool:
+        known = cls._fields_by_key()
+        return key in known and _means_omitted(known[key], _BLANKS.index(blank))
+
+    @classmethod
     @cache
     def _fields_by_key(cls) -> dict[str, FieldInfo]:
         return {field.alias or name: field for name, field in cls.model_fields.items()}
+
+
+class SaltedBody(Body):
+    """A body with a prompt. Its handler must pass `cache_salt` to `Tenant.with_cache_salt` before it uses any cache."""
+
+    cache_salt: str | None = Field(None, max_length=_MAX_CACHE_SALT_CHARACTERS, repr=False)
+
+    @field_validator("cache_salt", mode="before")
+    @classmethod
+    def _refuse_empty_cache_salt(cls, value: object) -> object:
+        if value in _BLANKS:
+            raise invalid("it is empty; send a secret string, or leave it out")
+        return value
+
+    @classmethod
+    def _is_omitted(cls, key: str, blank: object) -> bool:
+        """Only null omits the salt. If a gateway has lost a user's salt, that must not join the users' caches."""
+        return blank is None if key == "cache_salt" else super()._is_omitted(key, blank)
 
 
 @cache

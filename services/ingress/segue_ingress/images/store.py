@@ -39,6 +39,13 @@ _RETRY = Backoff(initial_s=0.1, max_s=1.0)
 log = get_logger(__name__)
 
 
+class ImageScope(NamedTuple):
+    """The requests that share entries. A tenant's cache salts share only its files and its part of the capacity."""
+
+    owner: str
+    cache_salt: str = ""
+
+
 class Kept(NamedTuple):
     """The catalog has confirmed that the image is stored.
 
@@ -84,25 +91,25 @@ class ImageStore:
         self.uploads = FairSemaphore(_CONCURRENT_UPLOADS)
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._response_store = response_store
-        self._tables: dict[str, TTLCache[bytes | str, Entry]] = {}  # By owner.
+        self._tables: dict[str, TTLCache[tuple[str, bytes | str], Entry]] = {}  # By owner, then by salt and key.
         self._free_entries = _MAX_ENTRIES  # A lower bound, which saves counting all tables at each write.
 
-    def recall(self, owner: str, key: bytes | str) -> Entry | None:
+    def recall(self, scope: ImageScope, key: bytes | str) -> Entry | None:
         """Return the entry for the hash of an image's text (bytes) or for its digest (str), if there is one."""
-        table = self._tables.get(owner)
+        table = self._tables.get(scope.owner)
         if table is None:
             return None
-        entry = table.get(key)
+        entry = table.get((scope.cache_salt, key))
         if entry is None:
             return None
-        table[key] = entry  # Its lifetime starts again.
+        table[scope.cache_salt, key] = entry  # Its lifetime starts again.
         return entry
 
-    def remember(self, owner: str, key: bytes | str, entry: Entry) -> None:
+    def remember(self, scope: ImageScope, key: bytes | str, entry: Entry) -> None:
         """Set an entry. At `_MAX_ENTRIES` in total, the tenant with the most loses its least recently used one."""
-        if owner not in self._tables:
-            self._tables[owner] = TTLCache(_MAX_ENTRIES, _ENTRY_LIFETIME_S)
-        self._tables[owner][key] = entry
+        if scope.owner not in self._tables:
+            self._tables[scope.owner] = TTLCache(_MAX_ENTRIES, _ENTRY_LIFETIME_S)
+        self._tables[scope.owner][scope.cache_salt, key] = entry
 
         # Assume that the entry is new. Entries also get replaced and expire, so count them before evicting one.
         self._free_entries -= 1
@@ -111,7 +118,7 @@ class ImageStore:
             if self._free_entries <= 0:
                 max(self._tables.values(), key=len).popitem()
 
-    async def keep(self, request: KeepImagesRequest, timeout_s: float) -> set[str]:
+    async def keep(self, scope: ImageScope, request: KeepImagesRequest, timeout_s: float) -> set[str]:
         """Call KeepImages, remember the images that it confirms, and return the digests of the missing ones.
 
         Raises:
@@ -133,5 +140,5 @@ class ImageStore:
 
         missing = set(reply.missing)
         for image in request.images:
-            self.remember(request.owner, image.digest, Lost() if image.digest in missing else kept)
+            self.remember(scope, image.digest, Lost() if image.digest in missing else kept)
         return missing

@@ -92,7 +92,7 @@ async def _prepare(
     api.tenants.quota(tenant).check_rates(prompt_tokens, exchange.response.headers)
 
     plan = await _plan_output(exchange, request, model, prompts[0].chat)
-    grammar = await api.grammars.compile(plan, tenant.id, request.constraint_param)
+    grammar = await api.grammars.compile(plan, tenant.id, request.constraint_param, tenant.cache_salt)
 
     choices: list[Choice] = []
     for prompt in prompts:
@@ -463,7 +463,7 @@ class _ChoiceRun:
         if chat is None:  # The prompt is plain text, or its ids are not exactly the chat's.
             return None
         tokenizer = generation.model.tokenizer
-        scope = generation.model.cache_scope(generation.tenant.id)
+        scope = generation.model.cache_scope(generation.tenant)
         ids = output.turn_ids(tokenizer.chat_stop_ids)
         return cache_turn(tokenizer, generation.api.token_cache, scope, chat, output.message, ids)
 

@@ -46,7 +46,7 @@ from segue_ingress.http.endpoint import Exchange
 from segue_ingress.http.fields import ImagePart
 from segue_ingress.http.omissions import image_note, leave_out
 from segue_ingress.images.decoding import BadImageError, read_file
-from segue_ingress.images.store import Kept, Lost, Rejected
+from segue_ingress.images.store import ImageScope, Kept, Lost, Rejected
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.limits import offload
 from segue_ingress.tenants import Tenant
@@ -81,8 +81,8 @@ class RequestImages:
     quota_bytes: int = 0
 
     @cached_property
-    def _owner(self) -> str:
-        return tenancy.owner(self.tenant.salt)
+    def _scope(self) -> ImageScope:
+        return ImageScope(tenancy.owner(self.tenant.salt), self.tenant.cache_salt)
 
     async def resolve(
         self, exchange: Exchange, model: str | None, *, counting: bool = False, reconfirm: bool = False
@@ -142,7 +142,7 @@ class RequestImages:
             ApiError: 503 if the request has dropped an image's data, or during an outage.
         """
         for digest in digests:
-            self.api.image_store.remember(self._owner, digest, Lost())
+            self.api.image_store.remember(self._scope, digest, Lost())
         lost = {digest: part for digest, part in self._shown_by_digest().items() if digest in digests}
         # If the client sent the image but its data has been dropped since, a retry brings the data back.
         if any(_came_with_request(part) and not part.data for part in lost.values()):
@@ -190,16 +190,16 @@ class RequestImages:
             return [blake3(str(part.data).encode(), key=hash_key).digest() for part in sent]
 
         for part, key in zip(sent, await exchange.offload_if_large(hash_texts), strict=True):
-            found = store.recall(self._owner, key)
+            found = store.recall(self._scope, key)
             if not isinstance(found, Image | Rejected):
                 found = await self._load_file(exchange, part, check_pixels=check_pixels)
-                store.remember(self._owner, key, found)
+                store.remember(self._scope, key, found)
             if isinstance(found, Rejected):
                 leave_out(part, found.reason)
                 continue
 
             # A file whose header was fine may have failed to decode during an earlier upload.
-            state = store.recall(self._owner, found.digest)
+            state = store.recall(self._scope, found.digest)
             if isinstance(state, Rejected):
                 leave_out(part, state.reason)
             else:
@@ -226,11 +226,11 @@ class RequestImages:
         """
         store = self.api.image_store
         parts = self._shown_by_digest()
-        missing = set[str]()  # Known to be absent from the bucket.
+        missing = set[str]()  # To be uploaded without asking the catalog.
         unconfirmed = set[str]()  # Sent with this request, and never confirmed by the catalog.
         to_renew = set[str]()  # Probably stored, but in need of a fresh confirmation.
         for digest, part in parts.items():
-            state = store.recall(self._owner, digest)
+            state = store.recall(self._scope, digest)
             if isinstance(state, Kept):
                 if reconfirm or not state.covers(self.stored_within_s):
                     to_renew.add(digest)
@@ -238,13 +238,16 @@ class RequestImages:
                 to_renew.add(digest)
             elif isinstance(state, Lost):
                 missing.add(digest)
+            elif self.tenant.cache_salt:
+                missing.add(digest)  # Skipping the upload would show that the file was sent with another cache salt.
             else:
                 unconfirmed.add(digest)
 
         if unconfirmed or to_renew:
             request = self._keep_request([ImageFile(digest=digest) for digest in unconfirmed | to_renew])
+            timeout_s = _UPLOAD_TIMEOUT_S if unconfirmed else _RENEWAL_TIMEOUT_S
             try:
-                missing |= await store.keep(request, _UPLOAD_TIMEOUT_S if unconfirmed else _RENEWAL_TIMEOUT_S)
+                missing |= await store.keep(self._scope, request, timeout_s)
             except ApiError as error:
                 if unconfirmed or error.status != 503:  # An outage is harmless if all files are probably stored.
                     raise
@@ -269,10 +272,11 @@ class RequestImages:
                 file = await _file_of(part)
                 await self.api.image_decoder.measure(file, self.tenant.id, decode=True)
             except BadImageError as error:
-                store.remember(self._owner, digest, Rejected(str(error)))
+                store.remember(self._scope, digest, Rejected(str(error)))
                 self._leave_out_occurrences(digest, str(error))
             else:
-                await store.keep(self._keep_request([ImageFile(digest=digest, data=file)]), _UPLOAD_TIMEOUT_S)
+                request = self._keep_request([ImageFile(digest=digest, data=file)])
+                await store.keep(self._scope, request, _UPLOAD_TIMEOUT_S)
 
     def _leave_out_occurrences(self, digest: str, reason: str) -> None:
         """Leave out every occurrence of an image. Only the last `MAX_IMAGES` parts can still be shown."""
@@ -282,7 +286,7 @@ class RequestImages:
 
     def _keep_request(self, images: Sequence[ImageFile]) -> KeepImagesRequest:
         return KeepImagesRequest(
-            owner=self._owner, images=images, stored_within_s=self.stored_within_s, quota_bytes=self.quota_bytes
+            owner=self._scope.owner, images=images, stored_within_s=self.stored_within_s, quota_bytes=self.quota_bytes
         )
 
 

@@ -14,7 +14,7 @@ The model's `CallFormat` describes its syntax for tool calls. Three of its field
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Literal
 
@@ -56,6 +56,9 @@ def plan_output(
     forced = tool_choice not in ("auto", "none")
 
     call_format = CALL_FORMATS[tokenizer.call_format]
+    _check_recipients(tools, call_format)
+    if any("." in tool.name for tool in conversation.tools):  # `git.push` may then be another tool than `git`.
+        call_format = replace(call_format, name_suffixes=False)
     continued_text = ""
     if conversation.continue_final_message:  # The prompt ends inside the answer's content.
         call_format = replace(call_format, content_opening="")
@@ -115,6 +118,16 @@ def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence
     if choice == "required" and not schemas:
         raise bad_request("'tool_choice' requires a call: add at least one tool.", "tool_choice", "invalid_value")
     return {} if choice == "none" else schemas
+
+
+def _check_recipients(names: Iterable[str], call_format: CallFormat) -> None:
+    """Raise a 400 if a call to one of these tools would have the header of text or reasoning, as `user` has in Muse."""
+    if not call_format.recipient:
+        return
+    for name in names:
+        if call_format.header(name) in call_format.text_headers:
+            message = f"The tool name {name!r} is reserved in this model's format for calls: rename the tool."
+            raise bad_request(message, "tools", "invalid_value")
 
 
 def _reasoning_state(markers: ReasoningFormat, call_format: CallFormat, prompt: ChatPrompt) -> _ReasoningState:

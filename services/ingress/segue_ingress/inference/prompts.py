@@ -71,7 +71,7 @@ async def tokenize_input(
     limit = model.max_context if must_fit and request.truncate_prompt_tokens is None else MAX_TOKENIZED
 
     if isinstance(request.input, Conversation):
-        scope = model.cache_scope(tenant.id)
+        scope = model.cache_scope(tenant)
         meter = PromptMeter(limit, param, memory)
         schema = request.constraint if isinstance(request.constraint, JsonSchema) else None
         # The prompt shows the model the answer's JSON schema, unless that allows any object.

@@ -51,6 +51,7 @@ def build_router_request(
     return GenerationRequest(
         tenant=tenant.id,
         tenant_salt=tenant.salt,
+        cache_salt=tenant.cache_salt,
         model=model.name,
         tokenizer=model.tokenizer.digest.hex(),
         output_start=len(prompt_ids),

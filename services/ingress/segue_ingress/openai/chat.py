@@ -39,6 +39,7 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
     """Generate the assistant's next message. Return None if the response was streamed."""
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.read_json(ChatBody)
+    tenant = tenant.with_cache_salt(body.cache_salt)
     images = await take_images(api, exchange, tenant, body.model)
     request = await exchange.offload_if_large(body.to_request)
     generation = await prepare(api, exchange, tenant, request, images)

@@ -106,6 +106,7 @@ async def create_completion(api: ApiContext, exchange: Exchange) -> JsonResponse
     """Continue one or more prompts. Return None if the response was streamed."""
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.read_json(CompletionBody)
+    tenant = tenant.with_cache_salt(body.cache_salt)
     generation = await prepare(api, exchange, tenant, body.to_request())
     await generation.measure_memory(body)
     header = response_header(exchange, generation, "cmpl", "text_completion")

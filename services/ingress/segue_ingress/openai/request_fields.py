@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from segue_ingress.conversation.messages import Conversation
-from segue_ingress.http.fields import Body, Items, Metadata, invalid, unsupported
+from segue_ingress.http.fields import Body, Items, Metadata, SaltedBody, invalid, unsupported
 from segue_ingress.inference.request import (
     MAX_CHOICES,
     MAX_STOP_CHARACTERS,
@@ -40,7 +40,7 @@ class StreamOptions(Body):
     include_obfuscation: Metadata = None
 
 
-class GenerationBody(OutputFormatFields):
+class GenerationBody(OutputFormatFields, SaltedBody):
     """The fields common to chats and completions."""
 
     # OpenAI's fields
@@ -83,7 +83,6 @@ class GenerationBody(OutputFormatFields):
     mm_payload: Metadata = None
     return_mm_kwargs: Metadata = None
 
-    cache_salt: Annotated[Any, unsupported("the cache is isolated by tenant, which the API key selects")] = None
     use_beam_search: Annotated[Any, unsupported("beam search is not implemented")] = None
     allowed_token_ids: Annotated[Any, unsupported("logit_bias and structured_outputs can restrict tokens")] = None
     bad_words: Annotated[Any, unsupported("only single tokens can be banned, with logit_bias")] = None

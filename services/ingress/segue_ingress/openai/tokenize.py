@@ -10,7 +10,7 @@ from pydantic import Field, model_validator
 from segue.images import MAX_IMAGES, find_image_spans
 from segue.token_ids import TokenIds
 from segue_ingress.http.endpoint import Exchange, JsonResponse
-from segue_ingress.http.fields import Body, Items, invalid
+from segue_ingress.http.fields import Body, Items, SaltedBody, invalid
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.image_intake import take_images
 from segue_ingress.inference.prompts import MAX_TOKENIZED, check_token_ids, tokenize_input
@@ -25,7 +25,7 @@ from segue_ingress.upstream.model_directory import ServedModel
 _INLINE_TOKENS = 2_048  # More ids than this are measured on a thread.
 
 
-class TokenizeBody(TemplateFields, OutputFormatFields):
+class TokenizeBody(TemplateFields, OutputFormatFields, SaltedBody):
     """The body of POST /tokenize."""
 
     model: str | None = None
@@ -66,6 +66,7 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """
     tenant = api.authenticate(exchange)
     body = await exchange.read_json(TokenizeBody)
+    tenant = tenant.with_cache_salt(body.cache_salt)
     model = await api.find_model(body.model, exchange)
     await take_images(api, exchange, tenant, body.model, counting=True)
     request = await exchange.offload_if_large(body.to_request)

@@ -5,6 +5,7 @@ Start with `parser`, which has a worked example. Each layer below uses the layer
     parser      Finds the reasoning and the content, and returns the `deltas` that the client gets.
                 `delta_builder` makes them, and leaves out the calls that the request does not allow.
                 It ends a truncated or doubtful call with a `retraction`.
+                `message_ends` finds where reasoning and text end in the formats of Muse and Inkling.
     content     Decides whether a call is meant or only quoted. `quotation` tracks code fences and spans.
     calls       Reads the markup of calls.
     arguments   Converts their arguments to JSON, with the types that `value_types` finds in the tool's schema.

@@ -66,6 +66,7 @@ _NAME_TEXT = re.compile(rf"""[^<>"'{{\[\n{MARKERS}{SKIPPED}]{{0,300}}""")
 _PLAUSIBLE_NAME = re.compile(r"[\w@$][\w.:/@$-]*")  # The name of an undeclared tool must look like this.
 _CALL_NUMBER = re.compile(r":\d+$")  # Kimi names a call like `functions.weather:0`.
 _FIELD = re.compile(r"\w{0,16}")  # A key of a call that is a JSON object.
+_LAST_KEY = re.compile(r'"(\w+)": ?$')  # This finds the key of the arguments in the head of such a call.
 _IGNORED_VALUE = re.compile(rf"[^,{{}}<\n{MARKERS}]{{0,300}}")  # The value of such a key as "id".
 
 # These find the tool's name and its arguments in a malformed head, such as `function: weather, arguments: {...}`.
@@ -108,7 +109,8 @@ class CallReader:
                 _try_read_arguments       Opens the call, and streams its arguments.
                 _read_tail                Consumes the rest of the call's markup.
 
-    gpt-oss has no blocks, so its calls are read by `read_message_call` instead.
+    Formats with channels have a message for each call instead of blocks. `read_message_call` reads that of gpt-oss, and
+    `read_addressed_call` that of the others.
 
     Args:
         plan: The expected shape of the answer.
@@ -153,6 +155,7 @@ class CallReader:
         self._before_name = scanner.pattern(before_name)
         self._after_name = scanner.pattern(after_name)
         self._tail = () if call_format.json_calls else scanner.pattern(call_format.tail)
+        self._argument_keys = ("arguments", "parameters", *_LAST_KEY.findall(after_name))
         self.head_start = self._before_name if before_name.startswith("<") else ()
         self._start_is_token = scanner.sentinels.has_token(call_format.start_marker)
         self.head_is_token = bool(self.head_start) and scanner.sentinels.has_token(before_name)
@@ -243,6 +246,75 @@ class CallReader:
             self._retract_call()
             raise
         self._complete_call()
+
+    def read_addressed_call(self) -> Reading[bool]:
+        """Read a message from its header on, and return whether it was a call or a truncated header.
+
+        The header is the format's `recipient` and start marker. Of a message that is no call, at most the header is
+        consumed.
+
+        Raises:
+            DoubtfulCallError: If the call is malformed or ambiguous, or text follows it within the message.
+        """
+        scanner = self._scanner
+        text_start = scanner.position
+        recipient = yield from self._read_recipient()
+        is_declared = recipient in self._plan.tools and bool(scanner.unread)  # A name at the very end may be truncated.
+        if recipient and not (is_declared or _PLAUSIBLE_NAME.fullmatch(recipient)):
+            scanner.rewind(text_start)
+            return False
+
+        self._under_grammar = self._plan.needs_grammar
+        self._pending_name = None
+        has_header = False
+        try:
+            try:
+                yield from self._expect(self.start)
+                yield from scanner.accept(self.start)  # The model may have doubled it.
+                has_header = True
+                text_start = scanner.position
+                self._reset_for_next_call(after_token=self._start_is_token)
+                yield from self._read_or_repair(self._read_first_calls(is_announced=True))
+            except _NotACallError:
+                if self._open_call is not None:
+                    raise DoubtfulCallError from None
+                if is_declared:
+                    self._pending_name = recipient
+                if (yield from scanner.accept_cut()):
+                    yield from self._handle_non_call(is_marked_as_call=True)
+                    return True
+                if has_header and self._pending_name is not None:
+                    self._report_start()
+                    raise DoubtfulCallError from None
+                scanner.rewind(text_start)
+                return False
+
+            # Text that follows within the message is the rest of a value, or of a quotation around the call.
+            has_more = not (yield from scanner.accept_cut()) and (yield from scanner.peek())
+            if has_more and not (yield from self._at_next_message()):
+                raise DoubtfulCallError
+        except DoubtfulCallError:
+            self._retract_call()
+            raise
+        self._complete_call()
+        return True
+
+    def _read_recipient(self) -> Reading[str]:
+        """Consume a header up to its start marker, and return the name in it, which may be empty."""
+        scanner = self._scanner
+        yield from scanner.accept(scanner.pattern(self._format.recipient.removesuffix("%s")))
+        return self._without_suffix((yield from scanner.take(_NAME_TEXT)).strip())
+
+    def _at_next_message(self) -> Reading[bool]:
+        """Return whether the format's separator comes next, or at least its end marker and then a header."""
+        scanner = self._scanner
+        if (yield from scanner.at(scanner.pattern(self._format.separator or ""))):
+            return True
+        with scanner.lookahead():
+            if not (yield from scanner.accept(self._end_marker)):
+                return False
+            yield from self._read_recipient()
+            return (yield from scanner.at(self.start, *map(scanner.pattern, self._format.text_headers)))
 
     def _read_consecutive_blocks(self, *, bare: bool, allow_head_start: bool) -> Reading[None]:
         """Read blocks until no other begins. The last call stays open, for `read_blocks` to check and complete."""
@@ -449,6 +521,7 @@ class CallReader:
             raise _NotACallError
         if call_format.numbered:
             name = _CALL_NUMBER.sub("", name)
+        name = self._without_suffix(name)
         self._accept_name(name, must_be_declared=not is_announced)
         if (yield from scanner.accept(scanner.pattern(call_format.id_marker))):
             yield from scanner.take(_NAME_TEXT)  # The model's own id for the call is ignored.
@@ -552,7 +625,7 @@ class CallReader:
             elif field == "name" and self._pending_name is None:
                 name = yield from self._read_quoted(_NAME_TEXT)
                 self._accept_name(name, must_be_declared=self._plan.fully_constrained)
-            elif field not in ("arguments", "parameters") or buffered_arguments is not None:
+            elif field not in self._argument_keys or buffered_arguments is not None:
                 raise _NotACallError
             elif (yield from scanner.skip_whitespace()) == "{" and self._pending_name is not None:
                 is_reported = yield from self._try_read_arguments(may_omit_tail=True)
@@ -620,6 +693,11 @@ class CallReader:
     def _expect(self, words: Pattern) -> Reading[None]:
         if not (yield from self._scanner.accept(words)):
             raise _NotACallError
+
+    def _without_suffix(self, name: str) -> str:
+        """Return `weather` for `weather.get`, if the format has `name_suffixes` and `weather` is a tool."""
+        stem = name.partition(".")[0]
+        return stem if self._format.name_suffixes and stem in self._plan.tools else name
 
     def _accept_name(self, name: str, *, must_be_declared: bool) -> None:
         """Record the name of the next call, or raise `_NotACallError` if it is not acceptable as a tool's name."""

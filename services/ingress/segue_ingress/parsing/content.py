@@ -29,6 +29,7 @@ as `max_tokens` ended the text, and not the model.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.parsing.arguments import is_json
@@ -41,7 +42,7 @@ from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, disca
 _TAG = re.compile(r"(?s:.)[^<>\n]{0,258}>?")
 
 
-class _DryRunListener:
+class DryRunListener:
     """A `CallListener` that only records whether the last call is complete and has valid JSON."""
 
     def __init__(self) -> None:
@@ -74,6 +75,8 @@ class ContentReader:
             Calls before that position count as quoted. `parser` sets it.
         may_be_interrupted: Whether the text is reasoning that an end marker has closed, perhaps in the middle of a call
             or of a quotation. `parser` sets it.
+        overrides_quotation: Returns whether the stop that comes next counts although it seems to be quoted. `parser`
+            may set it.
     """
 
     def __init__(
@@ -82,6 +85,7 @@ class ContentReader:
         self.calls = CallReader(plan, scanner, listener, is_reasoning=is_reasoning)
         self.quoted_until = 0
         self.may_be_interrupted = False
+        self.overrides_quotation: Callable[[], Reading[bool]] | None = None
         self._plan = plan
         self._scanner = scanner
         self._sink = sink
@@ -120,6 +124,10 @@ class ContentReader:
         # Under a grammar, calls cannot follow content, so a marker inside a JSON string stays content.
         has_markup_to_find = self._may_call or stops or self._control_tokens
         if plan.fully_constrained or not has_markup_to_find:
+            closing = plan.call_format.closing
+            if plan.call_format.channels and scanner.sentinels.has_token(closing):  # It ends the content's message.
+                yield from scanner.copy_until([scanner.pattern(closing)], self._sink)
+                yield from scanner.accept(scanner.pattern(closing))
             yield from scanner.copy_rest(self._sink)
             return
 
@@ -144,7 +152,7 @@ class ContentReader:
             if (yield from scanner.at(self._spelled_start)):
                 self._allow_head_start = False
                 self._emit_text(scanner.advance(1))
-            elif self._is_reasoning or (yield from self._quotation.is_closed_ahead(scanner)):
+            elif self._is_reasoning or (yield from self._is_markup_quoted(stops)):
                 self._emit_text((yield from self._take_markup()))
             elif (yield from scanner.at(*stops)) and (yield from self._is_real_stop()):
                 self._quotation = Quotation()
@@ -160,11 +168,19 @@ class ContentReader:
             return [self.calls.start, self.calls.head_start]
         return [self.calls.start]
 
+    def _is_markup_quoted(self, stops: tuple[Pattern, ...]) -> Reading[bool]:
+        """Return whether the stop or control token that comes next is only text in a closed quotation."""
+        if not (yield from self._quotation.is_closed_ahead(self._scanner)):
+            return False
+        if self.overrides_quotation and (yield from self._scanner.at(*stops)):
+            return not (yield from self.overrides_quotation())
+        return True
+
     def _is_real_stop(self) -> Reading[bool]:
         """Return whether the stop that comes next really ends the content.
 
         Most models reason only at the start. For them, a later start of reasoning counts only if its end follows.
-        The exceptions are Gemma 4 (`reasoning_recurs`) and gpt-oss (`channels`).
+        The exceptions are Gemma 4 (`reasoning_recurs`) and the formats with `channels`.
         """
         scanner = self._scanner
         plan = self._plan
@@ -264,7 +280,7 @@ class ContentReader:
     def _skip_calls(self) -> Reading[bool]:
         """Consume the calls that come next in a dry run, and return whether they are whole and valid."""
         scanner = self._scanner
-        listener = _DryRunListener()
+        listener = DryRunListener()
         is_quoted = self._is_quoted()
         reader = CallReader(self._plan, scanner, listener, dry_run=True, is_reasoning=self._is_reasoning)
         try:

@@ -29,7 +29,7 @@ An answer has one of three structures:
 
     most models   [reasoning] content
     Gemma 4       reasoning and content, in any order and number
-    gpt-oss       Harmony messages, each with a header that says whether reasoning, text or a call follows
+    channels      messages, each with a header that says whether reasoning, text or a call follows, as in gpt-oss
 
 `OutputParser` reads that structure, and `content.ContentReader` finds the calls within content. Both report to a
 `DeltaBuilder`, which leaves out the calls that the request does not allow. A quotation is a Markdown code fence or
@@ -45,7 +45,7 @@ The `OutputPlan` says what to expect:
     open_quotation      The prompt ends inside a quotation, because the answer continues a message.
     fully_constrained   A grammar dictates all text after the reasoning.
     exclusive           A call to a tool that is not in `tools` is dropped.
-    call_format         The model's syntax for calls. It has `channels` if it is Harmony.
+    call_format         The model's syntax for calls.
 
 The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `peek` and `at` only
 examine the text, while `accept` consumes a pattern if it comes next. Its `cut_short` says that a limit such as
@@ -62,6 +62,7 @@ from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.parsing.content import ContentReader
 from segue_ingress.parsing.delta_builder import DeltaBuilder, SurplusCallError
 from segue_ingress.parsing.deltas import Delta
+from segue_ingress.parsing.message_ends import MessageEnds
 from segue_ingress.parsing.nesting import DoubtfulCallError
 from segue_ingress.parsing.quotation import Quotation
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, discard
@@ -101,8 +102,7 @@ class OutputParser:
         # Tracks the code fences and spans within the reasoning. It is None outside reasoning.
         self._reasoning_quotation = Quotation() if plan.reasoning_open else None
         # The suspended parse of the whole answer, which `feed` resumes.
-        is_harmony = plan.call_format.channels
-        self._parse = self._read_harmony_messages() if is_harmony else self._read_answer()
+        self._parse = self._read_messages() if plan.call_format.channels else self._read_answer()
 
     def feed(self, text: str) -> list[Delta]:
         """Consume the text of plain tokens, and return the deltas that are now certain."""
@@ -148,7 +148,7 @@ class OutputParser:
         return self._output.call_incomplete
 
     def _read_answer(self) -> Reading[None]:
-        """Read a whole answer in any format but Harmony."""
+        """Read a whole answer in a format without channels."""
         scanner = self._scanner
         plan = self._plan
         markers = plan.reasoning
@@ -224,13 +224,18 @@ class OutputParser:
         inner_scanner.close(cut_short=has_answer or scanner.cut_short)
         feed("")  # Let the reader finish.
 
-    def _copy_reasoning(self, ends: list[Pattern], sink: Sink, *, trim: bool = False) -> Reading[None]:
-        """Pass text to `sink` up to the first of `ends` that is not merely quoted in a code fence or span."""
+    def _begin_reasoning(self) -> Quotation:
+        """Enter reasoning, unless that has happened, and return the tracker of its quotations."""
         quotation = self._reasoning_quotation or Quotation()
         self._reasoning_quotation = quotation
         if self._plan.fully_constrained:
             # The grammar ends the reasoning at the first marker, so the parser must too.
             quotation.next_marker_is_real = True
+        return quotation
+
+    def _copy_reasoning(self, ends: list[Pattern], sink: Sink, *, trim: bool = False) -> Reading[None]:
+        """Pass text to `sink` up to the first of `ends` that is not merely quoted in a code fence or span."""
+        quotation = self._begin_reasoning()
         yield from quotation.copy_reasoning(self._scanner, ends, sink, trim=trim)
 
         # `closed_at` is where a quotation around an end marker was found to close, or 0 if there was none. That place
@@ -240,21 +245,48 @@ class OutputParser:
             self._content.calls.follows_grammar = False
         self._reasoning_quotation = None
 
-    def _read_harmony_messages(self) -> Reading[None]:
-        """Read a whole answer of gpt-oss."""
+    def _read_messages(self) -> Reading[None]:
+        """Read a whole answer in a format with channels."""
+        plan = self._plan
+        # Only a header can begin a call, so the reader of text gets no tools.
+        text_plan = replace(plan, tools={}, exclusive=False)
+        text_reader = ContentReader(text_plan, self._scanner, sink=self._output.text, listener=self._output)
+
+        # `content_opening` is the final message's header. It is empty if the prompt has written it, so text comes next.
+        if not plan.call_format.content_opening:
+            yield from text_reader.read()
+        elif plan.call_format.recipient:
+            yield from self._read_addressed_messages(text_reader)
+        else:
+            yield from self._read_harmony_messages(text_reader)
+
+    def _read_addressed_messages(self, text_reader: ContentReader) -> Reading[None]:
+        """Read messages whose headers are fixed texts, apart from a tool's name, as those of Muse and Inkling are."""
+        scanner = self._scanner
+        call_format = self._plan.call_format
+        reasoning_header, *content_headers = map(scanner.pattern, call_format.text_headers)
+        ends = MessageEnds(self._plan, scanner)
+        text_reader.overrides_quotation = ends.only_calls_follow
+
+        while (yield from scanner.skip_whitespace()):
+            scanner.mark()
+            if (yield from scanner.accept(reasoning_header)):
+                yield from ends.copy_reasoning(self._begin_reasoning(), self._output.reasoning)
+                self._reasoning_quotation = None
+            else:
+                is_text = yield from scanner.accept(*content_headers)
+                if is_text or not (yield from self._content.calls.read_addressed_call()):
+                    yield from text_reader.read(*ends.patterns)
+            yield from ends.skip_boundary()
+
+    def _read_harmony_messages(self, text_reader: ContentReader) -> Reading[None]:
+        """Read the messages of gpt-oss, whose headers have fields in any order."""
         scanner = self._scanner
         output = self._output
         plan = self._plan
         ends = [scanner.pattern(end) for end in _MESSAGE_ENDS]
         if self._sentinels.has_token("<|channel|>"):
             ends.append(scanner.pattern("<|channel|>"))
-        # Only a header can begin a call, so the reader of text gets no tools.
-        text_plan = replace(plan, tools={}, exclusive=False)
-        text_reader = ContentReader(text_plan, scanner, sink=output.text, listener=output)
-
-        # `content_opening` is the final message's header. It is empty if the prompt has written it, so text comes next.
-        if not plan.call_format.content_opening:
-            yield from text_reader.read()
         while (yield from scanner.peek()):
             header = yield from self._read_header()
             if header is None:

@@ -61,6 +61,12 @@ _WORD = re.compile(rf'<?[^\s<>"{MARKERS}]+>?|\S')  # A word of a `Pattern`: a ta
 _MIN_PARTIAL_MATCH = 6
 
 
+class WholePattern(tuple[str, ...]):
+    """A `Pattern` with whose first words prose may end. A part of it matches only if the text was cut short."""
+
+    __slots__ = ()
+
+
 class Scanner:
     """A position in a growing text.
 
@@ -155,9 +161,10 @@ class Scanner:
             The position at which a bounded search must stop. Once the budget has run out, that is the present position.
         """
         start = self.position
+        is_nested = self.is_looking_ahead
         self.is_looking_ahead = True
         yield start + (_MAX_LOOKAHEAD if self.may_look_ahead else 0)
-        self.is_looking_ahead = False
+        self.is_looking_ahead = is_nested
         # A search that ignores the bound is charged no more than a bounded one.
         self._lookahead_budget -= min(self.position - start, _MAX_LOOKAHEAD)
         self.rewind(start)
@@ -216,6 +223,8 @@ class Scanner:
                     return None
                 if not (yield from self._extend()):
                     # The text has ended in the middle of the pattern.
+                    if isinstance(words, WholePattern) and not self.cut_short:
+                        return None
                     return len(self.unread) if _identifies_markup(self.unread[start:]) else None
             position += len(word)
         return position

@@ -64,6 +64,7 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     """
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.read_json(ResponsesBody)
+    tenant = tenant.with_cache_salt(body.cache_salt)
     records = TenantRecords.of(api, tenant, exchange.memory)
     response_id = new_response_id()
 
@@ -174,6 +175,7 @@ async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonRespons
     """Count the prompt tokens of a request without running it."""
     tenant = api.authenticate(exchange)
     body = await exchange.read_json(ResponsesBody)
+    tenant = tenant.with_cache_salt(body.cache_salt)
     model = await api.find_model(body.model, exchange)
     tokenize = partial(tokenize_input, api, exchange.memory, tenant, model, must_fit=body.truncation == "auto")
     records = TenantRecords.of(api, tenant, exchange.memory)

@@ -34,8 +34,8 @@ FormatReason = Literal["detected", "override", "generic", "unknown"]
 - "override": The operator has named it in the setting `tool_call_parser`.
 - "detected": The template writes calls in this format, or asks for it.
 - "generic": Segue's own prompt lists the tools and asks for the Hermes format. Either the operator has set
-  `tool_call_parser` to "generic", or the template neither lists tools nor has a known format.
-- "unknown": The template lists tools, but matches no known format. Answers are parsed as Hermes.
+  `tool_call_parser` to "generic", or the template has neither tools nor calls.
+- "unknown": The template lists tools or writes calls, but matches no known format. It is treated as with "generic".
 """
 
 # To leave the final message open, this is appended to it, and the rendered text is cut there.
@@ -76,12 +76,12 @@ class ChatTemplate:
         marker = "" if isinstance(files.images, TextOnly) else files.images.marker
         self._image_marker = marker if control_tokens.pattern.search(marker) else ""
 
-        # Choose the format of calls. If the template does not list tools, Segue's generic prompt does.
+        # Choose the format of calls. Segue's generic prompt lists the tools if the template does not, or if the model
+        # would answer the template's list in a format that cannot be parsed.
         tool_probe = Probe(self._tool_use, with_tools=True)
-        is_generic = files.tool_call_parser == "generic"
-        self._lists_tools = not is_generic and tool_probe.lists_tools()
-        detected = None if is_generic else tool_probe.detect_format()
-        self.call_format, self.format_reason = _choose_format(files.tool_call_parser, detected, self._lists_tools)
+        detected = None if files.tool_call_parser == "generic" else tool_probe.detect_format()
+        self.call_format, self.format_reason = _choose_format(files.tool_call_parser, detected, tool_probe)
+        self._lists_tools = self.format_reason in ("detected", "override") and tool_probe.lists_tools()
 
         # Earlier calls in a conversation must look like the calls that the prompt asks for. If Segue's generic prompt
         # asks for another format than the template's, `own_calls` is False, and `fallbacks` writes them as text.
@@ -179,12 +179,15 @@ class ChatTemplate:
         return tool
 
 
-def _choose_format(override: str | None, detected: str | None, lists_tools: bool) -> tuple[str, FormatReason]:
-    if override is not None and override != "generic":
+def _choose_format(override: str | None, detected: str | None, probe: Probe) -> tuple[str, FormatReason]:
+    if override == "generic":
+        return "hermes", "generic"
+    if override is not None:
         return override, "override"
     if detected is not None:
         return detected, "detected"
-    return "hermes", "unknown" if lists_tools else "generic"
+    has_own_format = probe.lists_tools() or probe.writes_any_calls()
+    return "hermes", "unknown" if has_own_format else "generic"
 
 
 def _cut_at_tag(text: str) -> str:

@@ -58,7 +58,7 @@ def add_tool_prompt(messages: Messages, tools: Sequence[TemplateData], call_form
 
     It comes first so that all users of one agent share that prefix, even if their system messages differ.
     """
-    is_json = call_format.arguments == JsonArguments()
+    is_json = isinstance(call_format.arguments, JsonArguments) and not call_format.arguments.raw_quote
     example_arguments = "<arguments-as-json-object>" if is_json else {"NAME": "VALUE"}
     example = call_format.spell([("<function-name>", example_arguments)])
     listing = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)

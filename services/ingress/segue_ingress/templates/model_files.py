@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import date
 from pathlib import Path
-from typing import Any, NamedTuple, get_args
+from typing import Any, get_args
 
 from tokenizers import Tokenizer
 
@@ -23,36 +23,21 @@ from segue.image_rules import ImageRule, TextOnly
 from segue.images import MAX_SIDE
 from segue.models.bundle import (
     CHAT_TEMPLATE,
+    GENERATION_CONFIG,
     IMAGES,
     MAX_TEMPLATE_BYTES,
     OVERRIDES,
-    TOKENIZER,
     TOOL_TEMPLATE,
     ToolCallParser,
     tokenizer_digest,
 )
-from segue.models.template_variables import SPECIAL_TOKENS
+from segue.models.sampling_defaults import sampling_defaults
+from segue.models.tokenizer_files import TOKENIZER, TOKENIZER_CONFIG, named_tokens
 
 GEMMA_TEMPLATE = Path(__file__).with_name("gemma3.jinja")
 _MAX_EOS_IDS = 256
 _MAX_IMAGE_TOKENS = 1 << 17
 _MAX_IMAGE_TEXT = 600  # The length of the text that a template writes for an image, or of the reason for taking none.
-
-
-class _Range(NamedTuple):
-    kind: type[float]
-    low: float
-    high: float
-
-
-_SAMPLING_RANGES = {
-    "temperature": _Range(float, low=0, high=100),
-    "top_p": _Range(float, low=0, high=1),
-    "top_k": _Range(int, low=-1, high=1 << 30),
-    "min_p": _Range(float, low=0, high=1),
-    "repetition_penalty": _Range(float, low=0.01, high=100),
-    "max_new_tokens": _Range(int, low=1, high=1 << 30),
-}
 
 
 class BundleError(ValueError):
@@ -104,10 +89,10 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
     tokenizer.no_truncation()
     tokenizer.no_padding()
 
-    tokenizer_config = _parse_json(files, "tokenizer_config.json")
+    tokenizer_config = _parse_json(files, TOKENIZER_CONFIG)
     config = _parse_json(files, "config.json")
-    generation_config = _parse_json(files, "generation_config.json")
-    special_tokens = _special_tokens(tokenizer_config)
+    generation_config = _parse_json(files, GENERATION_CONFIG)
+    special_tokens = named_tokens(tokenizer_config)
     eos_ids = _eos_ids(tokenizer, special_tokens, config, generation_config)
 
     templates = _find_chat_templates(files, tokenizer_config, config)
@@ -116,9 +101,11 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
 
     overrides = _parse_overrides(files)
     pinned_date = overrides.get("chat_template_date")
+    template_kwargs = dict(overrides.get("default_chat_template_kwargs", {}))
     return ModelFiles(
         tokenizer=tokenizer,
-        special_tokens=special_tokens,
+        # An operator's variable wins over a token of the same name, such as `image_token`.
+        special_tokens={name: text for name, text in special_tokens.items() if name not in template_kwargs},
         eos_ids=eos_ids,
         add_bos=tokenizer_config.get("add_bos_token") is True,
         chat_template=templates.get("default"),
@@ -126,21 +113,10 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
         sampling_defaults=_sampling_defaults(generation_config),
         tokenizer_digest=bytes.fromhex(tokenizer_digest(files)),
         template_date=date.fromisoformat(pinned_date) if pinned_date else None,
-        template_kwargs=dict(overrides.get("default_chat_template_kwargs", {})),
+        template_kwargs=template_kwargs,
         tool_call_parser=overrides.get("tool_call_parser"),
         images=_parse_images(files[IMAGES]) if IMAGES in files else _TEXT_ONLY_ENGINE,
     )
-
-
-def _special_tokens(tokenizer_config: Mapping[str, Any]) -> dict[str, str]:
-    """Return the text of each special token, which is configured as a string or as an object with `content`."""
-    tokens = {}
-    for name in SPECIAL_TOKENS:
-        token = tokenizer_config.get(name)
-        text = token.get("content") if isinstance(token, dict) else token
-        if isinstance(text, str):
-            tokens[name] = text
-    return tokens
 
 
 def _eos_ids(
@@ -215,16 +191,10 @@ def _parse_overrides(files: Mapping[str, bytes]) -> dict[str, Any]:
 
 
 def _sampling_defaults(generation_config: Mapping[str, Any]) -> dict[str, float]:
-    """Return the parameters that vLLM reads from this file. Like vLLM, ignore `do_sample`."""
-    defaults = {}
-    for name, (kind, low, high) in _SAMPLING_RANGES.items():
-        value = generation_config.get(name)
-        if value is None:
-            continue
-        if not isinstance(value, int | float) or not low <= value <= high:
-            raise BundleError(f"generation_config.json sets {name} to {value!r}; give a number from {low} to {high}")
-        defaults[name] = kind(value)
-    return defaults
+    try:
+        return sampling_defaults(generation_config)
+    except ValueError as error:
+        raise BundleError(f"in {GENERATION_CONFIG}, {error}") from error
 
 
 def _find_chat_templates(

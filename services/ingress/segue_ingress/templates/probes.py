@@ -22,7 +22,7 @@ from itertools import product
 from typing import Any
 
 from segue.models.template_variables import EFFORTS, THINKING_SWITCHES
-from segue_ingress.conversation.formats import CALL_FORMATS, HERMES, CallFormat
+from segue_ingress.conversation.formats import CALL_FORMATS, HARMONY, HERMES, CallFormat
 from segue_ingress.templates.jinja import JinjaTemplate, TemplateRenderError, text_as_part
 from segue_ingress.templates.template_input import REASONING_KEYS, TemplateData, reasoning_as_part
 
@@ -133,6 +133,10 @@ class Probe:
         """Return whether the template shows the model the definitions of its tools."""
         return "probe-tool" in self._render(self._messages(USER))
 
+    def writes_any_calls(self) -> bool:
+        """Return whether the template writes an assistant's calls, in whichever format."""
+        return any(probe._shows(USER, CALL, RESULT) for probe in self._call_styles())
+
     def needs_parts(self) -> bool:
         """Return whether the template shows text only if it is in a list of parts, as SmolVLM's first one does."""
         (question,) = self._messages(USER)
@@ -207,7 +211,7 @@ class Probe:
             empty_messages=self._accepts_empty_messages(SYSTEM, USER, *tool_loop, ANSWER),
             image_roles=frozenset(image_roles),
             thinking_switch=next((name for name in THINKING_SWITCHES if self._reads_switch(name)), None),
-            efforts=_HARMONY_EFFORTS if _is_harmony(call_format) else tuple(filter(self._knows_effort, EFFORTS)),
+            efforts=_HARMONY_EFFORTS if call_format is HARMONY else tuple(filter(self._knows_effort, EFFORTS)),
         )
 
     def _call_styles(self) -> Iterator[Probe]:
@@ -225,7 +229,7 @@ class Probe:
             Harmony    to=functions.probe<|channel|>
         """
         # Harmony's templates put the tool's name before the channel, unlike its models and `CallFormat.spell`.
-        if _is_harmony(call_format):
+        if call_format is HARMONY:
             return f"to={call_format.name_prefix}probe{call_format.start_marker}"
         call = call_format.spell([("probe", {"x": _VALUE})]).removesuffix(call_format.tail + call_format.closing)
         if not call_format.bare:
@@ -349,10 +353,6 @@ class Probe:
             return self.template.render(messages, tools=tools, add_generation_prompt=True, variables=variables)
         except TemplateRenderError:
             return ""
-
-
-def _is_harmony(call_format: CallFormat | None) -> bool:
-    return call_format is not None and call_format.channels  # No other format has channels.
 
 
 def _with_reasoning(message: TemplateData) -> TemplateData:

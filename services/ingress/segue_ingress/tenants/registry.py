@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from segue.continuation.tenancy import DEFAULT_TENANT, salt
+from segue.continuation.tenancy import DEFAULT_TENANT, cache_salt_digest, salt
 from segue.counters import gauge
 from segue.secrets.api_keys import KEY_ID_DIGITS, key_digest
 from segue.service.logs import get_logger
@@ -29,11 +29,23 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class Tenant:
-    """The owner of a request, with the salt that isolates its KV cache, and the id of the key that it sent."""
+    """The owner of a request.
+
+    Attributes:
+        salt: The secret that isolates the tenant's KV cache.
+        key_id: The id of the key that the request sent.
+        cache_salt: The digest of the request's `cache_salt`, or empty if it has none. It must be in the key of whatever
+            is cached about a prompt. It must not select a table or a budget, because clients can vary it at will.
+    """
 
     id: str
     salt: str = field(repr=False)
     key_id: str | None = field(default=None, compare=False)
+    cache_salt: str = field(default="", repr=False, compare=False)
+
+    def with_cache_salt(self, cache_salt: str | None) -> Tenant:
+        """Return the tenant of a request whose body has this `cache_salt`."""
+        return self if cache_salt is None else replace(self, cache_salt=cache_salt_digest(self.salt, cache_salt))
 
 
 @dataclass

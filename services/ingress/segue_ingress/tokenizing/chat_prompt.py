@@ -298,10 +298,10 @@ def _find_cached_turn(table: ScopeTable, rendered: _Rendered) -> _ClosedTurn | N
     segments, replies = rendered
     for prefix_digest, start in zip(reversed(segments.prefix_digests), reversed(segments.bounds), strict=True):
         for digest in replies:
-            if prefix_digest + digest in table.entries:  # This test is cheaper than `get`, and nearly all keys miss.
+            if prefix_digest + digest in table:  # This test is cheaper than `get`, and nearly all keys miss.
                 tokens = table.get(prefix_digest + digest, TurnTokens)  # It marks the entry as recently used.
                 return None if tokens is None else _ClosedTurn(tokens, text_start=start)
-        if prefix_digest in table.entries:  # An earlier request has placed an answer that ends here.
+        if prefix_digest in table:  # An earlier request has placed an answer that ends here.
             break
     return None
 

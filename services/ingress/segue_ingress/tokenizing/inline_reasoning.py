@@ -36,9 +36,10 @@ def _extract(message: Message, markers: ReasoningFormat, content_opening: str) -
         return message
     first_part, *other_parts = message.parts or (message.content,)
     text = first_part.lstrip() if isinstance(first_part, str) else ""
-    if not text.startswith(markers.start):
+    start = markers.start.lstrip()
+    if not text.startswith(start):
         return message
-    reasoning, end_marker, answer = text.removeprefix(markers.start).partition(markers.end)
+    reasoning, end_marker, answer = text.removeprefix(start).partition(markers.end)
     if not end_marker:
         return message
 

@@ -4,13 +4,13 @@ Keys are digests, which `segments` and `chat_prompt` choose. An entry is a `Piec
 `TurnTokens`, which has the ids of an answer that no prompt has repeated yet. A miss only costs tokenizing, or prefill
 if the ids were an answer's.
 
-Tenants share no entries, so the time of a request reveals nothing about another tenant's prompts.
+Tenants and cache salts share no entries, so the time of a request reveals nothing about another client's prompts.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 from segue_ingress.conversation.messages import TurnTokens
@@ -25,26 +25,43 @@ _FULL_SCOPES = 2  # The whole cache is as large as this many full scopes.
 
 @dataclass(frozen=True)
 class CacheScope:
-    """A partition of the cache. Tenants, models and tokenizers never share entries. `tokenizer` is a digest."""
+    """A partition of the cache. Tenants, models and tokenizers never share entries. `tokenizer` is a digest.
+
+    Scopes that differ only in `cache_salt` are equal, and so share one capacity. The salt goes into their entries' keys
+    instead. Otherwise a tenant could evict all others by varying it.
+    """
 
     tenant: str
     model: str
     tokenizer: bytes = b""
+    cache_salt: str = field(default="", repr=False, compare=False)
 
 
-class ScopeTable:
-    """The entries of one scope, least recently used first. Do not keep it across an `await`, which may evict it."""
+class _Table:
+    """The entries of one scope under all cache salts, least recently used first."""
 
     def __init__(self) -> None:
         self.entries: OrderedDict[bytes, Piece | TurnTokens] = OrderedDict()
         self.size_bytes = 0
 
+
+class ScopeTable:
+    """The entries of one scope and cache salt. Do not keep it across an `await`, which may evict them."""
+
+    def __init__(self, table: _Table, key_prefix: bytes) -> None:
+        self._entries = table.entries
+        self._key_prefix = key_prefix
+
+    def __contains__(self, key: bytes) -> bool:
+        return self._key_prefix + key in self._entries
+
     def get(self, key: bytes, kind: type[Entry]) -> Entry | None:
         """Return the entry if there is one of this `kind`, and mark it as recently used."""
-        entry = self.entries.get(key)
+        key = self._key_prefix + key
+        entry = self._entries.get(key)
         if not isinstance(entry, kind):
             return None
-        self.entries.move_to_end(key)
+        self._entries.move_to_end(key)
         return entry
 
 
@@ -64,20 +81,18 @@ class TokenCache:
         self.size_bytes = 0
         self._bytes_per_scope = bytes_per_scope
         self._max_scopes = max_scopes
-        self._tables: OrderedDict[CacheScope, ScopeTable] = OrderedDict()
+        self._tables: OrderedDict[CacheScope, _Table] = OrderedDict()
 
     def table(self, scope: CacheScope) -> ScopeTable:
         """Return a scope's entries, and mark it as recently used. An unknown scope gets a temporary empty table."""
-        if scope not in self._tables:
-            return ScopeTable()
-        self._tables.move_to_end(scope)
-        return self._tables[scope]
+        return ScopeTable(self._use_table(scope), _key_prefix(scope))
 
     def put(self, scope: CacheScope, key: bytes, entry: Piece | TurnTokens) -> None:
         """Store an entry, and evict others until the limits hold."""
         if _size_bytes(entry) > self._bytes_per_scope:
             return
-        table = self.table(scope)
+        key = _key_prefix(scope) + key
+        table = self._use_table(scope)
         self._tables[scope] = table
         if key in table.entries:
             self._resize(table, -_size_bytes(table.entries.pop(key)))
@@ -93,6 +108,12 @@ class TokenCache:
         while self.size_bytes > _FULL_SCOPES * self._bytes_per_scope:
             self._evict_oldest(next(iter(self._tables)))
 
+    def _use_table(self, scope: CacheScope) -> _Table:
+        if scope not in self._tables:
+            return _Table()
+        self._tables.move_to_end(scope)
+        return self._tables[scope]
+
     def _evict_oldest(self, scope: CacheScope) -> None:
         table = self._tables[scope]
         _, entry = table.entries.popitem(last=False)
@@ -100,9 +121,13 @@ class TokenCache:
         if not table.entries:
             del self._tables[scope]
 
-    def _resize(self, table: ScopeTable, change_bytes: int) -> None:
+    def _resize(self, table: _Table, change_bytes: int) -> None:
         table.size_bytes += change_bytes
         self.size_bytes += change_bytes
+
+
+def _key_prefix(scope: CacheScope) -> bytes:
+    return bytes.fromhex(scope.cache_salt)
 
 
 def _size_bytes(entry: Piece | TurnTokens) -> int:

@@ -27,6 +27,7 @@ from segue.service.logs import get_logger
 from segue.service.startup import wait_for_dependency
 from segue.service.version import checked_response
 from segue_ingress.errors import model_not_found, model_unusable
+from segue_ingress.tenants import Tenant
 from segue_ingress.tokenizing.token_cache import CacheScope
 from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 from segue_ingress.upstream.model_names import ModelNames
@@ -71,9 +72,9 @@ class ServedModel(ListedModel):
     bundle: str
     """The digest of the tokenizer's bundle."""
 
-    def cache_scope(self, tenant_id: str) -> CacheScope:
+    def cache_scope(self, tenant: Tenant) -> CacheScope:
         """Return the tenant's part of the cache of tokenized text, whose ids are valid for only one tokenizer."""
-        return CacheScope(tenant_id, self.name, self.tokenizer.digest)
+        return CacheScope(tenant.id, self.name, self.tokenizer.digest, tenant.cache_salt)
 
 
 @dataclass

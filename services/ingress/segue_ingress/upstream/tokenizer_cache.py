@@ -229,11 +229,13 @@ class TokenizerCache:
         else:
             tokenizer = ModelTokenizer(**processes.metadata, run_step=partial(self._run, digest))
             self._loaded[digest] = _Loaded(processes, tokenizer)
+            is_first_load = digest not in self._text_only_reasons
             self._text_only_reasons[digest] = tokenizer.text_only_reason
             self._failures.pop(digest, None)
             self._evicted.discard(digest)
             log.info("tokenizer loaded", bundle=digest[:16], memory_bytes=processes.memory_bytes)
-            _log_call_format(self._model_names.get(digest), digest, tokenizer)
+            if is_first_load:
+                _log_call_format(self._model_names.get(digest), digest, tokenizer)
             self._evict()
         finally:
             del self._loading[digest]
@@ -280,8 +282,9 @@ def _log_call_format(model: str | None, digest: str, tokenizer: ModelTokenizer) 
     choice: dict[str, Any] = {"model": model, "bundle": digest[:16], "format": name, "reason": reason}
     if reason == "unknown":
         log.warning(
-            "the chat template asks for tool calls in an unknown format, so they may arrive as text; set the workers' "
-            "`tool_call_parser` to the model's format, or to `generic` for Segue's own tool prompt",
+            "the model's own tool call format is unknown, so it gets Segue's generic tool prompt and may call tools "
+            "less reliably; set the workers' `tool_call_parser` to a format that fits (docs/api/tools.md), or to "
+            "`generic` to accept this",
             **choice,
         )
     elif tokenizer.template_source is not None:

@@ -30,6 +30,7 @@ from dataclasses import dataclass, field, replace
 
 import grpc
 
+from segue.continuation import tenancy
 from segue.continuation.chain import tails_after
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2
 from segue.protocol.catalog_facts import ChunkEntry
@@ -248,9 +249,9 @@ class ChunkLookup:
     ) -> None:
         """Look up the prompt's positions [start, end), and cache the result."""
         fingerprint = prompt.model.fingerprint
-        after = prompt.chain.hash_at(start) if start else ""  # The chunk from which the catalog continues hashing.
+        after = prompt.chain.hash_at(start)  # The root or chunk from which the catalog continues hashing.
         query = chunks_pb2.LookupRequest(
-            fingerprint=fingerprint, tenant_salt=request.tenant_salt, after=after, start=start
+            fingerprint=fingerprint, owner=tenancy.owner(request.tenant_salt), after=after, start=start
         )
         append_tokens(query, request.tokens[start:end])
 

@@ -41,7 +41,8 @@ _MAX_PROMPTS = 16_384
 def prompt_key(request: GenerationRequest) -> int:
     """Return a non-zero 64-bit hash of the tenant, the model name and the prompt, excluding generated tokens.
 
-    It includes the tenant's secret salt, so one tenant cannot get another's prompt quarantined.
+    It includes the tenant's secret salt, so one tenant cannot get another's prompt quarantined. It leaves out
+    `cache_salt`, which a client could vary to escape the quarantine.
     """
     prompt = request.tokens[: request.output_start]
     hasher = blake3(derive_key_context="segue prompt quarantine")

@@ -93,7 +93,7 @@ def hash_prompt(model: Model, request: GenerationRequest) -> HashedPrompt:
         IdentityError: If the tenant salt or the fingerprint is malformed.
     """
     chunking = model.chunking
-    root = chains.root(model.fingerprint, request.tenant_salt or _NO_TENANT_SALT, chunking)
+    root = chains.root(model.fingerprint, request.prefix_salt or _NO_TENANT_SALT, chunking)
     return HashedPrompt(model, chains.plan(root, request.tokens[: request.max_cached_tokens], chunking))
 
 

@@ -399,6 +399,7 @@ class Interpreter:
                 reservation = self._engine.reserve(
                     assignment,
                     offer.request,
+                    fingerprint=offer.fingerprint,
                     output_tokens=output_tokens,
                     min_cached_tokens=_expected_cached_tokens(offer),
                     chain=offer.chain,

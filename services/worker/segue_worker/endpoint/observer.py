@@ -66,6 +66,7 @@ class Observer:
         self.worker_id = worker_id
         self.address = ""
         self.info = engine.describe()
+        self._fingerprints = tuple(model.fingerprint for model in self.info.models.values())
         self._zone = zone
         self._node = node_id()
         self._bundle = bundle
@@ -82,7 +83,7 @@ class Observer:
             self.address,
             self._zone,
             address_family(self.address),
-            models=(self.info.model.fingerprint,),
+            models=self._fingerprints,
             capacity_pages=self._engine.stats().largest_group.total,
             volume_id=self._storage.volume_id,
             peer_port=self._storage.peer_port,
@@ -141,7 +142,7 @@ class Observer:
             lanes=self.info.lanes,
             page_tokens=self.info.page_size,
             max_context=self.info.model.max_context,
-            models=(self.info.model.fingerprint,),
+            models=self._fingerprints,
             prefill=tuple(self._engine.prefill_costs()),
             decode=tuple(self._engine.decode_costs()),
             tiers=tuple(self._storage.tier_costs()),
@@ -169,7 +170,7 @@ class Observer:
         disk = self._storage.disk_usage()
         response = worker_pb2.DescribeResponse(
             endpoint=cast(registration_pb2.Endpoint, to_proto(self.endpoint())),
-            models=[cast(registration_pb2.Model, to_proto(self.info.model))],
+            models=[cast(registration_pb2.Model, to_proto(model)) for model in self.info.models.values()],
             observation=cast(worker_pb2.Heartbeat, to_proto(snapshot)),
             pages={name: cast(worker_pb2.Pages, to_proto(pages)) for name, pages in self._engine.stats().pages.items()},
             disk_bytes=disk.used,

@@ -138,6 +138,8 @@ class EngineInfo:
             reason why it takes no images, and a prompt with such placeholders is invalid.
         ranks: The data-parallel ranks, each of which runs its own batch on an equal share of the lanes.
         allows_overtaking: Whether the engine follows `GenerationRequest.overtakes`.
+        adapters: The LoRA adapters of `model` by their served names. Each has its own fingerprint, and shares
+            everything else with `model`.
     """
 
     model: Model
@@ -151,6 +153,12 @@ class EngineInfo:
     images: ImageRule | TextOnly = _NO_IMAGES
     ranks: int = 1
     allows_overtaking: bool = True
+    adapters: Mapping[str, Model] = field(default_factory=dict)
+
+    @property
+    def models(self) -> dict[str, Model]:
+        """All models by their served names, beginning with `model`."""
+        return {self.served_model_name: self.model, **self.adapters}
 
 
 def catalog_groups(layout: Layout) -> tuple[LayerGroup, ...]:
@@ -504,6 +512,7 @@ class Engine(KVConnector, Protocol):
         assignment: AssignmentId,
         request: GenerationRequest,
         *,
+        fingerprint: str = "",
         output_tokens: int | None = None,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
@@ -515,7 +524,8 @@ class Engine(KVConnector, Protocol):
             assignment: Identifies the request in all later calls and events.
             request: The request. Its `output_start` is the length of the prompt. Any later tokens are the output of
                 an earlier attempt, and must count as output for sampling. Prefixes may be shared only between
-                requests with the same `tenant_salt`.
+                requests with the same `prefix_salt`.
+            fingerprint: Selects one of `EngineInfo.models`. The default is the first.
             output_tokens: The new tokens to reserve, or None for all of `max_new_tokens`. A job that has generated them
                 waits in its lane, without delaying other jobs, until `grow` or `cancel`.
             min_cached_tokens: Prefix length that the router expects to be cached, or being computed, on the device.

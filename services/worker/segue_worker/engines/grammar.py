@@ -37,6 +37,8 @@ import numpy.typing as npt
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 from llguidance.numpy import fill_next_token_bitmask
 
+from segue.models.errors import ModelFilesError
+from segue.models.tokenizer_files import TOKENIZER, merged_files
 from segue.protocol.messages import GenerationRequest
 from segue.service.logs import get_logger
 from segue_worker.engines.base import InvalidJobError
@@ -64,9 +66,10 @@ def load_grammar_tokenizer(folder: Path, eos: Sequence[int], override: Path | No
         override: A file to read in place of the folder's tokenizer.json.
     """
     try:
-        tokenizer = json.loads((override or folder / "tokenizer.json").read_bytes())
+        merged = merged_files(folder, override).get(TOKENIZER)
+        tokenizer = json.loads(merged or (override or folder / TOKENIZER).read_bytes())
         return LLTokenizer(json.dumps(tokenizer | {"padding": None, "truncation": None}), eos_token=list(eos) or None)
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, ModelFilesError) as error:
         log.warning("structured output is unavailable: tokenizer.json cannot be used", reason=str(error))
         return None
 

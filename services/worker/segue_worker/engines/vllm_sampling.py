@@ -21,14 +21,8 @@ MAX_STOP_TOKENS = 128  # Applies only with `min_tokens`.
 _MIN_TEMPERATURE = 0.01  # vLLM supports nothing between greedy decoding and this.
 
 
-def validate_for_vllm(request: GenerationRequest, vocab: int, added_stop_tokens: int = 0) -> None:
-    """Raise `InvalidJobError` if a request is invalid, or would end vLLM's engine.
-
-    Args:
-        request: The prompt and sampling parameters.
-        vocab: The size of the model's vocabulary.
-        added_stop_tokens: The most stop tokens that vLLM may add to those of the request.
-    """
+def validate_for_vllm(request: GenerationRequest, vocab: int) -> None:
+    """Raise `InvalidJobError` if a request is invalid, or would end vLLM's engine."""
     sampling = request.sampling
     validate_tokens(request.tokens, vocab)
     validate_sampling(sampling, vocab)
@@ -38,9 +32,10 @@ def validate_for_vllm(request: GenerationRequest, vocab: int, added_stop_tokens:
     if biases > MAX_BIASED_TOKENS:
         raise InvalidJobError(f"logit_bias has {biases} entries; use at most {MAX_BIASED_TOKENS}")
     stops = len(request.stop_token_ids)
-    max_stops = MAX_STOP_TOKENS - added_stop_tokens
-    if sampling.min_tokens and stops > max_stops:
-        raise InvalidJobError(f"there are {stops} stop tokens, including EOS; with min_tokens, use at most {max_stops}")
+    if sampling.min_tokens and stops > MAX_STOP_TOKENS:
+        raise InvalidJobError(
+            f"there are {stops} stop tokens, including EOS; with min_tokens, use at most {MAX_STOP_TOKENS}"
+        )
 
 
 def distribution_parameters(sampling: Sampling, vocab: int) -> dict[str, float]:

@@ -5,7 +5,7 @@
 - `reference` parses `OWNER/NAME@REVISION` and `s3://BUCKET/PREFIX`. `tiny` writes the test model.
 - `download` fetches the weights from a `repository`, which is the `hub` or a `bucket`. `atomic` keeps an interrupted
   write from being used.
-- `content` hashes the folder's weights.
+- `content` hashes the folder's weights, and `links` hides any others from the engine.
 
 Failures are `segue.models.errors.ModelError`s.
 """

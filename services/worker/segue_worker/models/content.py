@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import mmap
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -23,6 +23,7 @@ from segue.continuation.fingerprint import TensorIdentity
 from segue.continuation.hashing import content_id, derive
 from segue.models.errors import ModelFilesError
 from segue_worker.daemon_executor import DaemonExecutor
+from segue_worker.models.repository import WEIGHTS, WEIGHTS_INDEX, LocalRepository, is_shard
 
 IDENTITY_FILE = ".segue-identity.json"
 PARALLEL_SHARDS = 8
@@ -40,21 +41,47 @@ class TensorEntry(NamedTuple):
     byte_range: slice
 
 
+def own_shards(folder: Path) -> list[Path]:
+    """Return the files that hold the weights of the model in a folder.
+
+    Raises:
+        ModelFilesError: If there are none, a shard is missing, or the folder has two sets of weights.
+    """
+    repository = LocalRepository(str(folder), folder)
+    names = list(repository.shards())
+    if WEIGHTS in repository.sizes and WEIGHTS not in names:
+        # transformers would load the single file, and vLLM the shards.
+        raise ModelFilesError(
+            f"{folder} has both {WEIGHTS} and the shards in {WEIGHTS_INDEX}, such as {names[0]}",
+            f"Remove either {WEIGHTS}, or the shards and their index",
+        )
+    return [folder / name for name in names]
+
+
+def unused_weights(folder: Path) -> tuple[str, ...]:
+    """Return the names of the safetensors files that `weights_identity` leaves out, which no engine may load."""
+    unused = set(folder.glob("*.safetensors")).difference(own_shards(folder))
+    return tuple(sorted(file.name for file in unused))
+
+
 def weights_identity(folder: Path, hashed: Mapping[str, list[TensorIdentity]] | None = None) -> str:
-    """Return the hex hash of a folder's safetensors weights. It does not depend on how they are sharded.
+    """Return the hex hash of the tensors in a folder's `own_shards`. It does not depend on how they are sharded.
 
     Args:
         hashed: The `tensor_identities` of files that have been read already, by file name.
 
     Raises:
-        ModelFilesError: If there are no weights, or they are corrupt.
+        ModelFilesError: If there are no weights, or they are corrupt or ambiguous.
     """
-    files = sorted(folder.glob("*.safetensors"))
-    if not files:
-        raise ModelFilesError(
-            f"{folder} has no .safetensors file", "Save the model with safetensors (other weight formats are not read)"
-        )
+    return _hash_files(folder, own_shards(folder), hashed or {})
 
+
+def draft_weights_identity(folder: Path) -> str:
+    """Like `weights_identity`, but cover all safetensors files, because vLLM reads a draft model's folder directly."""
+    return _hash_files(folder, sorted(file for file in folder.iterdir() if is_shard(file.name)), hashed={})
+
+
+def _hash_files(folder: Path, files: Sequence[Path], hashed: Mapping[str, list[TensorIdentity]]) -> str:
     stats = {file.name: file.stat() for file in files}
     file_stats = {name: [stat.st_size, stat.st_mtime_ns] for name, stat in stats.items()}
     cache = folder / IDENTITY_FILE
@@ -62,9 +89,9 @@ def weights_identity(folder: Path, hashed: Mapping[str, list[TensorIdentity]] | 
     if cached is not None:
         return cached
 
-    known = hashed or {}
     with DaemonExecutor(PARALLEL_SHARDS, "hash-shard") as threads:
-        shards = threads.map(lambda file: known.get(file.name) or tensor_identities(file), files)
+        shards = list(threads.map(lambda file: hashed.get(file.name) or tensor_identities(file), files))
+    _refuse_repeated_tensors(files, shards)
     try:
         weights = identities.weights([tensor for shard in shards for tensor in shard])
     except IdentityError as error:
@@ -73,6 +100,19 @@ def weights_identity(folder: Path, hashed: Mapping[str, list[TensorIdentity]] | 
         ) from error
     _write_cached_hash(cache, {"version": _VERSION, "files": file_stats, "weights": weights})
     return weights
+
+
+def _refuse_repeated_tensors(files: Sequence[Path], shards: Sequence[list[TensorIdentity]]) -> None:
+    """Refuse a tensor that is in two files, because the copy that an engine keeps depends on its order of reading."""
+    file_of_tensor: dict[str, Path] = {}
+    for file, shard in zip(files, shards, strict=True):
+        for tensor in shard:
+            first = file_of_tensor.setdefault(tensor.name, file)
+            if first != file:
+                raise ModelFilesError(
+                    f"the tensor {tensor.name!r} is in both {first.name} and {file.name} in {file.parent}",
+                    "Remove the file that is not the model's, or save the model again with each tensor in one file",
+                )
 
 
 def weights_hash(weights: str, folder: Path, overrides: Mapping[str, object] | None = None) -> str:

@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from segue.backoff import Backoff
-from segue.models.bundle import CHAT_TEMPLATE, TOKENIZER, TOOL_TEMPLATE
+from segue.models.bundle import CHAT_TEMPLATE, GENERATION_CONFIG, TOOL_TEMPLATE
 from segue.models.errors import ModelFilesError, SourceOutageError
+from segue.models.tokenizer_files import ADDED_TOKENS, SPECIAL_TOKENS_MAP, TOKENIZER, TOKENIZER_CONFIG
 from segue.service.logs import get_logger
 
 T = TypeVar("T")
@@ -35,9 +36,10 @@ WEIGHTS_INDEX = "model.safetensors.index.json"
 METADATA_FILES = (
     CONFIG,
     TOKENIZER,
-    "generation_config.json",
-    "tokenizer_config.json",
-    "special_tokens_map.json",
+    GENERATION_CONFIG,
+    TOKENIZER_CONFIG,
+    SPECIAL_TOKENS_MAP,
+    ADDED_TOKENS,
     CHAT_TEMPLATE,
     TOOL_TEMPLATE,
     # Some quantized checkpoints describe their format outside config.json.
@@ -62,7 +64,8 @@ _BACKOFF = Backoff(initial_s=0.1, max_s=15.0)
 
 def is_shard(name: str) -> bool:
     """Return whether a name is that of a safetensors file directly in a model's folder."""
-    return name.endswith(".safetensors") and "/" not in name and "\0" not in name
+    is_hidden = name.startswith(".")  # macOS leaves a file `._NAME` beside each file that it copies.
+    return name.endswith(".safetensors") and not is_hidden and "/" not in name and "\0" not in name
 
 
 @dataclass

@@ -13,15 +13,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from segue.models.bundle import TOKENIZER
 from segue.models.errors import ModelFilesError, ModelMissingError, NoTokenizerError
+from segue.models.tokenizer_files import TOKENIZER
 from segue.s3.settings import S3Config
 from segue.service.logs import get_logger
 from segue_worker.models.atomic import build_once
 from segue_worker.models.content import read_header, weights_identity
 from segue_worker.models.download import check_disk_space, download
 from segue_worker.models.reference import BucketModel, HubModel
-from segue_worker.models.repository import CONFIG, METADATA_FILES, LocalRepository, Progress, Repository, is_shard
+from segue_worker.models.repository import CONFIG, METADATA_FILES, LocalRepository, Progress, Repository
 from segue_worker.models.tiny import write_tiny
 
 log = get_logger(__name__)
@@ -107,12 +107,6 @@ def open_model(
     if not required <= repository.sizes.keys():
         raise NoTokenizerError(model)
     check_disk_space(repository, shards, max_bytes)
-
-    # The hash of the weights covers every safetensors file in the folder, but a download fetches only `shards`. With
-    # further files, a local folder and a download of the same model would get different hashes.
-    unused_shards = sorted(name for name in repository.sizes if is_shard(name) and name not in shards)
-    if shards and unused_shards:
-        log.warning("downloads leave out these files, but a folder's hash covers them", files=",".join(unused_shards))
     return ModelFolder(shards, repository)
 
 

@@ -53,7 +53,7 @@ class AllocationRequest:
     """A request for KV cache pages.
 
     Attributes:
-        namespace: The model and tenant.
+        namespace: The model, tenant and cache salt.
         tokens: The prompt.
         max_new_tokens: The output to reserve pages for.
         min_cached_tokens: The prefix length that must already be cached or in another admitted request's prompt.

@@ -21,7 +21,7 @@ A request extends an idle sequence in place if its cached prefix is that whole s
 If the prefix ends inside a page, the new sequence gets a copy of that page to write into (copy-on-write).
 These attributes of a sequence decide what the pool does:
 
-    namespace            its model and tenant; only sequences of one namespace share pages
+    namespace            its model, tenant and cache salt; only sequences of one namespace share pages
     end                  the number of computed tokens
     known_end            `end`, less the tokens whose ids the step loop has not reported yet
     first_mapped         for each layer group, the table index below which pages have left the sliding window

@@ -105,7 +105,7 @@ class PrefixCache:
         Among equally long matches, a sequence that can be extended in place wins, and then the oldest sequence.
 
         Args:
-            root: The root hash of the model and tenant.
+            root: The root hash of the namespace.
             tokens: The prompt.
             chunk_hashes: The hash of each full chunk of the prompt.
             max_tokens: Upper limit for the length of the match.

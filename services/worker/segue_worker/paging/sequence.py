@@ -22,10 +22,10 @@ UNMAPPED = -1
 
 @dataclass(frozen=True, slots=True)
 class Namespace:
-    """A model and a tenant. Requests share KV cache only within one namespace.
+    """A model, a tenant and a cache salt. Requests share KV cache only within one namespace.
 
     Attributes:
-        root: The hash from which all chunk hashes of this model and tenant are chained.
+        root: The hash from which all chunk hashes of the namespace are chained.
         owner: The tenant's component in object keys.
     """
 

@@ -124,10 +124,12 @@ def written_by(family: str, *calls: Call) -> str:
         for index, (name, arguments) in enumerate(calls)
     ]
     messages = [{"role": "user", "content": "Go."}, {"role": "assistant", "content": "", "tool_calls": entries}]
-    (text,), _ = render([messages], chat_template=FAMILIES[family].source, bos_token="", eos_token="")
+    # Inkling's template sorts the keys, whereas every grammar keeps the schema's order.
+    source = FAMILIES[family].source.replace("sort_keys=true, ", "")
+    (text,), _ = render([messages], chat_template=source, bos_token="", eos_token="")
     answer = text.partition("Go.")[2]
-    start = spelling.opening or '{"name"'
-    end = spelling.closing or "}"
+    start = spelling.header(calls[0][0]) or spelling.opening or '{"name"'
+    end = spelling.closing or spelling.tail
     return answer[answer.index(start) : answer.rindex(end) + len(end)]
 
 
@@ -305,7 +307,7 @@ def test_a_strict_tool_follows_its_schema_amid_free_text(call_format: str, kind:
     tools = {"f": JsonSchema(record(v={"enum": ["red"]}), strict=True), "g": JsonSchema(record(v=DIGIT))}
     plan = replace(model.plan({}), tools=tools, forced=False, reasoning=reasoning)
     thought = f"{reasoning.start}Hm < 1.{reasoning.end}" if reasoning else ""
-    prose = "<|channel|>commentary<|message|>Look.<|end|><|start|>assistant" if spelling.channels else "Look.\n"
+    prose = f"{spelling.commentary_opening}Look.{reasoning.end}" if spelling.channels else "Look.\n"
     for before in ("", thought + prose + spelling.start_marker * spelling.bare):
         for call, allowed in [(("f", {"v": "red"}), True), (("g", {"w": "x"}), True), (("f", {"v": "green"}), False)]:
             text = before + spelling.spell([call])

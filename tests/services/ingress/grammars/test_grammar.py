@@ -45,7 +45,8 @@ TOOLS = {"get": JsonSchema(record(a={"type": "integer"})), "get_all": JsonSchema
 
 def spell(spelling: CallFormat, *calls: tuple[str, str]) -> str:
     texts = [
-        spelling.head % (spelling.name_prefix + name + f":{index}" * spelling.numbered)
+        spelling.header(name)
+        + spelling.head % (spelling.name_prefix + name + f":{index}" * spelling.numbered)
         + spell_arguments(spelling.arguments, arguments)
         + spelling.tail
         for index, (name, arguments) in enumerate(calls)
@@ -58,7 +59,9 @@ def spell_arguments(notation: JsonArguments | TaggedArguments, text: str) -> str
     members = re.findall(r'"(\w+)": ( *\d+)', text)
     if isinstance(notation, TaggedArguments):
         return "".join(notation.head % key + value + notation.tail for key, value in members)
-    return "{" + ",".join(map(":".join, members)) + "}" if notation.raw_quote else text
+    return (
+        "{" + ",".join(map(":".join, members)) + "}" if notation.raw_quote else text.replace(": ", ":" + notation.space)
+    )
 
 
 def matcher_factory(vocabulary: LLTokenizer) -> Callable[[str], LLMatcher]:

@@ -28,7 +28,7 @@ from segue_catalog.errors import CatalogUnavailableError
 from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, MEDIA_NOTE
 from segue_ingress.images import store
 from segue_ingress.images.decoding import ImageDecoder, read_file
-from segue_ingress.images.store import Kept
+from segue_ingress.images.store import ImageScope, Kept
 from segue_ingress.inference import image_intake as intake
 from tests.services.ingress.http.test_omissions import (
     ANSWER,
@@ -137,7 +137,7 @@ class Served:
     def age(self, picture: Picture) -> None:
         """Let the catalog's confirmation expire."""
         images = self.api.harness.ingress.api.image_store
-        key = (tenancy.owner(SALT), picture.image.digest)
+        key = (ImageScope(tenancy.owner(SALT)), picture.image.digest)
         kept = images.recall(*key)
         assert isinstance(kept, Kept)
         images.remember(*key, kept._replace(at=kept.at - KEEP_IMAGES_INTERVAL_S))
@@ -232,6 +232,27 @@ async def test_tenants_share_nothing(served: Served, tmp_path: Path) -> None:
         await other.post(CHAT, user(CHAT, picture))
         seen.update(other.images)
     assert len(seen) == len(other.calls) == len(served.decoded) == 2
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_an_image_costs_each_cache_salt_the_same_work(served: Served, api: str) -> None:
+    picture = Picture()
+    work = []
+    for salt in ("alice", "bob", "bob"):
+        keeps = served.keeps
+        served.decoded.clear()
+        await served.post(api, user(api, picture), cache_salt=salt, store=False)
+        work.append((len(served.decoded), served.keeps - keeps))
+    assert work == [(1, 1), (1, 1), (0, 0)]
+
+
+async def test_a_stored_response_continues_under_the_next_requests_salt_with_its_images(served: Served) -> None:
+    picture = Picture()
+    first = await served.post(RESPONSES, user(RESPONSES, picture), cache_salt="the secret of alice")
+    for salt in ("the secret of bob", None):
+        await served.post(RESPONSES, previous_response_id=first.json()["id"], cache_salt=salt)
+        assert served.calls[-1].submit.request.cache_salt == (tenancy.cache_salt_digest(SALT, salt) if salt else "")
+        assert served.images == [picture.image]
 
 
 @pytest.mark.matrix
@@ -584,7 +605,8 @@ async def test_a_tenant_with_many_images_evicts_only_its_own(served: Served, mon
     monkeypatch.setattr(store, "_MAX_ENTRIES", 10)
     async with grpc.aio.insecure_channel(served.cluster.catalog.address) as channel:
         images = store.ImageStore(channel, served.api.harness.ingress.api.response_store)
-    images.remember("quiet", "a", store.Rejected("bad"))
+    images.remember(ImageScope("quiet"), "a", store.Rejected("bad"))
     for number in range(100):
-        images.remember("busy", str(number), store.Rejected("bad"))
-    assert images.recall("quiet", "a") and 0 < sum(bool(images.recall("busy", str(n))) for n in range(100)) < 10
+        images.remember(ImageScope("busy", cache_salt=str(number)), "a", store.Rejected("bad"))
+    assert images.recall(ImageScope("quiet"), "a")
+    assert 0 < sum(bool(images.recall(ImageScope("busy", str(number)), "a")) for number in range(100)) < 10

@@ -37,6 +37,8 @@ SPELLINGS = {  # the text before a thought, after it, and before the content
     "mistral": ("[THINK]", "[/THINK]", ""),
     "gemma4": (THOUGHT, "<channel|>", ""),
     "gpt_oss": (ANALYSIS, NEXT_MESSAGE, FINAL),
+    "muse_glimmer": (" to=self<|message|>", "<|eom|><|start|>assistant", " to=user<|message|>"),
+    "inkling": ("<|content_thinking|>", "<|end_message|><|message_model|>", "<|content_text|>"),
 }
 
 

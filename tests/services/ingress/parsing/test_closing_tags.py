@@ -30,7 +30,7 @@ Call = tuple[str, dict[str, Any]]
 TAGGED_FORMATS = [
     name for name, call_format in CALL_FORMATS.items() if isinstance(call_format.arguments, TaggedArguments)
 ]
-PLAIN_TAG_FORMATS = ["qwen3_coder", "mimo", "minimax_m2"]
+PLAIN_TAG_FORMATS = ["qwen3_coder", "mimo", "minimax_m2", "muse"]
 WRITE = ("write", {"path": "a.py", "text": "print(1)"})
 EDIT_SCHEMA = {"properties": {"path": STRING, "text": STRING, "line": {"type": "integer"}, "tags": {"type": "array"}}}
 VALUE_OR_TAG = re.compile(r"«[^»]*»|(<[^<>«]+>|\[[A-Z_]+\])")

@@ -294,7 +294,7 @@ def markup(call_format: CallFormat) -> list[str]:
     tags = [tag.replace("%s", "s") for tag in vars(call_format.arguments).values()]
     parts = [
         call_format.opening,
-        call_format.head % "f",
+        call_format.header("f") + call_format.head % "f",
         call_format.tail,
         call_format.closing,
         call_format.content_opening,

@@ -140,18 +140,24 @@ def test_a_quoted_end_of_reasoning_does_not_end_it(name: str, frame: str) -> Non
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("thought", ["A stray ` here.", "```py\nx = 1", "```py\nx = 1\n```"])
-@pytest.mark.parametrize("name", ["glm47", "harmony"])
+@pytest.mark.parametrize("name", ["glm47", "harmony", "muse", "inkling"])
 def test_a_quotation_in_reasoning_does_not_swallow_the_answer(name: str, thought: str) -> None:
     plan = plan_of(name)
     call = ("write", {"text": "`\n```\nx\n```"})
     reasoning = plan.reasoning.start + thought + plan.reasoning.end
+    closing = plan.call_format.closing if plan.call_format.channels else ""
     for answer in ("`x`:\n```py\nx\n```", "Here:\n```\nx\n```", "word " * 4_000):
-        assert parse_tokens(plan, reasoning + plan.call_format.content_opening + answer) == (thought, answer, [])
-    assert parse_tokens(plan, reasoning + spell(name, call)).decoded_calls == [call]
+        assert parse_tokens(plan, reasoning + plan.call_format.content_opening + answer + closing) == (
+            thought,
+            answer,
+            [],
+        )
+    parsed = parse_tokens(plan, reasoning + spell(name, call))
+    assert (parsed.reasoning, parsed.decoded_calls) == (thought, [call])
 
 
 @pytest.mark.parametrize("frame", ["```\n%s\n```\nNo.", "```\n```py\n%s\n```", "Not `%s`."])
-@pytest.mark.parametrize("name", ["hermes", "harmony"])
+@pytest.mark.parametrize("name", ["hermes", "harmony", "muse", "inkling"])
 @pytest.mark.parametrize("cut_short", [False, True])
 def test_a_call_behind_a_quoted_end_never_runs_even_if_reasoning_is_never_closed(
     name: str, frame: str, cut_short: bool
@@ -195,7 +201,7 @@ XML = [
 
 
 @pytest.mark.matrix
-@each_raw_format
+@pytest.mark.parametrize("name", [*RAW_FORMATS, "muse"])
 @pytest.mark.parametrize("has_tokens", [True, False], ids=["tokens", "text"])
 @pytest.mark.parametrize("tokens", ["«%s»", "%s"], ids=["spelt", "real"])
 def test_a_file_with_balanced_markup_arrives_whole(name: str, tokens: str, has_tokens: bool) -> None:
@@ -343,7 +349,7 @@ def test_a_stray_part_of_a_tag_takes_no_prose_with_it() -> None:
 def test_stray_control_tokens_are_dropped_unless_they_are_quoted(name: str) -> None:
     plan = plan_of(name)
     opening = plan.call_format.content_opening
-    for marker in plan.marker_ids.keys() - {"<|channel>", "<|channel|>", "<|start|>"}:
+    for marker in plan.marker_ids.keys() - {"<|channel>", "<|channel|>", "<|start|>", "<|content_thinking|>"}:
         tag = f"</{marker}x>" if marker == "｜DSML｜" else marker
         assert parse_tokens(plan, f"{opening}Four {tag}.") == ("", "Four .", [])
         assert parse_tokens(plan, f"{opening}Use `{tag}`.") == ("", f"Use `{tag}`.", [])

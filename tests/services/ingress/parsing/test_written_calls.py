@@ -16,7 +16,7 @@ from functools import cache, partial
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from renderers.deepseek_v4 import DeepSeekV4Renderer
 from renderers.kimi_k2 import KimiK2Renderer
@@ -103,7 +103,8 @@ def write(name: str, calls: list[Call]) -> str:
     ]
     messages = [{"role": "user", "content": QUESTION}, {"role": "assistant", "content": "", "tool_calls": tool_calls}]
     turn = conversation_writer(name)(messages).partition(QUESTION)[2]
-    start = turn.index(" to=" if call_format.channels else "{" if call_format.bare else call_format.start_marker)
+    first_markup = " to=" if call_format.channels else "{" if call_format.bare else call_format.start_marker
+    start = turn.index(call_format.header(calls[0][0]) or first_markup)
     return turn[start:].rstrip().removesuffix(family.call_end or family.eos)
 
 
@@ -122,6 +123,7 @@ def plan_for(name: str, calls: list[Call]) -> OutputPlan:
 @given(CALLS, st.sets(st.integers(0, 9_999), max_size=30))
 def test_random_calls_come_back(name: str, arguments_by_tool: dict[str, Json], cuts: set[int]) -> None:
     calls = list(arguments_by_tool.items())[: 1 if name in ONE_CALL else None]
+    assume(name != "muse_spark" or "<|" not in json.dumps(calls))  # Its template rewrites that text as "< |".
     parsed = parse(plan_for(name, calls), split(write(name, calls), cuts))
     assert (parsed.reasoning, parsed.content) == ("", "")
     assert json.dumps(parsed.decoded_calls, sort_keys=True) == json.dumps(calls, sort_keys=True)  # 1 is not True.
@@ -135,7 +137,7 @@ def own_markup(call_format: CallFormat) -> list[str]:
     tags = [tag.replace("%s", key) for tag in vars(call_format.arguments).values() for key in ("path", "mode", "other")]
     parts = [
         call_format.opening,
-        call_format.head % "shell",
+        call_format.header("shell") + call_format.head % "shell",
         call_format.tail,
         call_format.closing,
         *call_format.markers,

@@ -65,7 +65,7 @@ async def test_odd_metadata_is_repeated_as_valid_json(api: Api, value: str) -> N
         ({"background": True, "include": ["message.output_text.logprobs"]}, "include"),
         ({"conversation": "conv_1"}, "conversation"),
         ({"prompt": {"id": "p"}}, "prompt"),
-        ({"cache_salt": "s"}, "cache_salt"),
+        ({"bad_words": ["a"]}, "bad_words"),
         ({"n": 2}, "n"),
         ({"tool_choice": {"type": "file_search"}}, "tool_choice.type"),
         ({"input": [{"type": "compaction_trigger"}]}, "input[0].type"),

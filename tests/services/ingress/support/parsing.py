@@ -15,7 +15,7 @@ from segue_ingress.parsing.deltas import Delta, ReasoningDelta, TextDelta, ToolC
 from segue_ingress.parsing.parser import OutputParser
 
 Calls = list[tuple[str, str]]
-PLAIN_TAG = re.compile(r"</?(?:function|parameter|invoke)\b")
+PLAIN_TAG = re.compile(r"</?(?:atem|function|parameter|invoke)\b")
 """No tokenizer has these XML tags as tokens."""
 
 

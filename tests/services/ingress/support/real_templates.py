@@ -126,4 +126,7 @@ FAMILIES = {
     "kimi_k2": Family(tool_templates.KIMI, "kimi_k2", _IM_END),
     "mimo": Family(tool_templates.MIMO, "mimo", _IM_END),
     "minimax_m2": Family(tool_templates.MINIMAX, "minimax_m2", "[e~["),
+    "muse_glimmer": Family("muse_glimmer_v2", "muse", "<|eot|>"),
+    "muse_spark": Family("muse_spark_v3", "muse", "<|eot|>"),
+    "inkling": Family("inkling", "inkling", "<|content_model_end_sampling|>"),
 }

@@ -10,10 +10,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from segue.models.bundle import read_bundle, unpack
 from segue.models.errors import ModelError
 from segue_ingress.conversation.messages import Conversation, Message
 from segue_ingress.templates.jinja import InvalidTemplateError, JinjaTemplate, TemplateRenderError
-from segue_ingress.templates.model_files import GEMMA_TEMPLATE, BundleError
+from segue_ingress.templates.model_files import GEMMA_TEMPLATE, BundleError, parse_model_files
 from tests.services.ingress.support.models import (
     BOS,
     END,
@@ -150,13 +151,10 @@ async def test_long_and_short_texts_encode_alike(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["tokenizer.json", "config.json", "generation_config.json", "tokenizer_config.json"])
 def test_damaged_files_are_named(tmp_path: Path, name: str) -> None:
-    folder = write_folder(tmp_path, byte_level())
-    (folder / name).write_text("{")
-    with pytest.raises(BundleError, match=name):
-        load_model(folder)
-    (folder / name).write_text("[]")
-    with pytest.raises(BundleError, match=name):
-        load_model(folder)
+    files = unpack(read_bundle(write_folder(tmp_path, byte_level())).data)
+    for damaged in (b"{", b"[]"):
+        with pytest.raises(BundleError, match=name):
+            parse_model_files(files | {name: damaged})
 
 
 def test_missing_folder_is_reported(tmp_path: Path) -> None:

@@ -38,8 +38,10 @@ FORMATS_BY_TEMPLATE = {  # The first pattern that matches applies.
     r"deepseekv4_1": "deepseek_v41",
     r"deepseekv3_v[56]": "deepseek_v31",
     r"deepseek": "deepseek_v3",
+    r"muse": "muse",
+    r"inkling": "inkling",
 }
-UNKNOWN_FORMATS = r"lfm2|olmo3_instruct|inkling|muse"
+UNKNOWN_FORMATS = r"lfm2|olmo3_instruct"
 ALL_TEMPLATES = sorted(file.stem for file in TRL_TEMPLATES.glob("*.jinja") if "training" not in file.stem)
 SCHEMA = {"type": "object", "properties": {"path": {"type": "string"}}}
 TOOLS = [Tool("read", "Read a file.", SCHEMA), Tool("glob", "List files.", SCHEMA)]
@@ -188,13 +190,25 @@ def test_mistrals_two_array_formats_are_told_apart() -> None:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_the_generic_prompt_is_only_for_templates_without_tools(name: str) -> None:
+def test_the_generic_prompt_is_only_for_templates_without_tools_or_a_known_format(name: str) -> None:
     text = render(load(name), history("system user"), TOOLS)
-    is_generic = name in ("deepseek_v3", "deepseek_v31", "deepseek_r1", "gemma3")
+    is_generic = name in ("deepseek_v3", "deepseek_v31", "deepseek_r1", "gemma3", "lfm2")
     assert ("You can call functions" in text) == is_generic
     if is_generic:
         assert text.index("Read a file.") < text.index(CALL_FORMATS[MODELS[name].call_format].opening)
         assert text.index("plain text.") < text.index("text0a")
+
+
+@pytest.mark.parametrize("shown", ["tools", "message.tool_calls"])
+def test_a_template_with_tools_or_calls_in_an_unknown_format_gets_the_generic_prompt(shown: str) -> None:
+    own = "{% if SHOWN %}OWN {{ SHOWN | tojson }}{% endif %}".replace("SHOWN", shown)
+    model = Family(
+        "{% for message in messages %}{{ message.content }}" + own + "{% endfor %}", "hermes", "</s>"
+    ).model()
+    assert (model.call_format, model.format_reason) == ("hermes", "unknown")
+    text = render(model, history("user call result"), TOOLS)
+    assert "You can call functions" in text and '<tool_call>\n{"name": "read"' in text
+    assert "OWN" not in text
 
 
 @pytest.mark.parametrize("name", ["deepseek_v3", "deepseek_v31", "deepseek_r1"])
@@ -211,6 +225,7 @@ def test_deepseek_keeps_its_own_calls_and_results(name: str) -> None:
     [
         ("qwen3_coder", "generic", '<tool_call>\n{"name": "read"', "<function="),
         ("qwen3_coder", "hermes", "<function=read>", "You can call"),
+        ("lfm2", "hermes", "<|tool_list_start|>", "You can call"),
         ("gemma3", "glm47", "<tool_call>read<arg_key>path</arg_key><arg_value>text1b", '{"name": "<'),
         ("deepseek_v31", "generic", "<tool_response>\ntext2a", "<｜tool"),
     ],
@@ -317,7 +332,11 @@ def test_every_tool_is_listed_whatever_its_schema(name: str) -> None:
     assert all(tool.name in text for tool in odd)
     assert all(f"key{i}_" in text for i in range(len(schemas)))
     usual = render(load(name), history("user"), TOOLS)
-    assert text.startswith(usual[: usual.index("List files.")])
+    unchanged = usual[: usual.index("List files.")]
+    if name == "muse_glimmer":  # Its template lists all names before the first schema.
+        assert unchanged.partition("// Function schemas")[2] in text
+    else:
+        assert text.startswith(unchanged)
 
 
 def test_a_schema_that_the_template_cannot_write_moves_into_the_description() -> None:
@@ -339,6 +358,8 @@ def test_a_schema_that_the_template_cannot_write_moves_into_the_description() ->
         ("gpt_oss", None, False, r"Reasoning: low"),
         ("glm5", "minimal", True, r"Effort: Low"),
         ("glm5", "max", True, r"Effort: Max"),
+        ("inkling", "none", False, r"effort level: 0<"),
+        ("muse_spark", "max", True, r"strength: 512"),
         ("gemma4", "low", True, r"<\|think\|>"),
         ("mistral", "minimal", True, r'effort": "high'),
         ("mistral", None, True, r'effort": "high'),

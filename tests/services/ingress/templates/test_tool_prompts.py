@@ -131,5 +131,5 @@ def test_sampling_defaults_are_read_and_checked(tmp_path: Path) -> None:
     path.write_text('{"temperature": 0.6, "top_k": 20, "top_p": null, "num_beams": 4}')
     assert load_model(tmp_path).sampling_defaults == {"temperature": 0.6, "top_k": 20}
     path.write_text('{"top_p": 7}')
-    with pytest.raises(BundleError, match="top_p to 7"):
+    with pytest.raises(BundleError, match=r"generation_config\.json, top_p is 7"):
         load_model(tmp_path)

@@ -28,7 +28,10 @@ OTHER_SPELLINGS = {
     "mistral": "[THINK]Ponder.[/THINK]",
     "gemma4": "<|channel>thought\nPonder.\n<channel|>",
     "gpt_oss": "<|channel|>analysis<|message|>Ponder.<|end|><|start|>assistant<|channel|>final<|message|>",
-}
+    "inkling": "<|content_thinking|>Ponder.<|end_message|><|message_model|><|content_text|>",
+} | dict.fromkeys(
+    ("muse_glimmer", "muse_spark"), " to=self<|message|>Ponder.<|eom|><|start|>assistant to=user<|message|>"
+)
 WITHOUT_REASONING = {"llama3", "qwen3_coder"}
 
 

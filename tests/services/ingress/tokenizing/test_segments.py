@@ -80,6 +80,7 @@ class Replica:
     def __init__(self, model: LocalTokenizer, monkeypatch: pytest.MonkeyPatch) -> None:
         self.model = model
         self.cache = TokenCache(bytes_per_scope=8 << 20, max_scopes=8)
+        self.tool = Tool("read", "Read a file.")
         self.renders = 0
         self.encoded: list[int] = []  # The characters of each step that tokenizes.
         render = JinjaTemplate.render
@@ -100,7 +101,7 @@ class Replica:
     async def prompt(self, messages: list[Message], scope: CacheScope = SCOPE) -> ChatPrompt:
         self.renders = 0
         self.encoded = []
-        tools = [Tool("read", "Read a file.")] * any(message.tool_calls for message in messages)
+        tools = [self.tool] * any(message.tool_calls for message in messages)
         return await build_chat_prompt(self.model, self.cache, scope, Conversation(list(messages), tools))
 
 
@@ -142,6 +143,8 @@ async def test_a_step_renders_once_and_tokenizes_its_new_text_in_one_call(
     family: str, rewritten: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica = Replica(load(family, "byte level"), monkeypatch)
+    if family == "muse_glimmer":  # Its template fails on a tool without parameters, which then takes more renders.
+        replica.tool = Tool("read", "Read a file.", {"type": "object"})
     messages = [Message("user", "Go.")]
     for step in range(6):
         messages += tool_step(f"file {step}", f"line {step}\n" * 200)
@@ -197,7 +200,7 @@ async def test_the_number_of_segments_is_bounded(monkeypatch: pytest.MonkeyPatch
     replica = Replica(tool_model(HERMES), monkeypatch)
     prompt = await replica.prompt([Message("user", str(index)) for index in range(20)])
     assert prompt.ids == replica.model.control_tokens.encode(prompt.text)
-    assert len(replica.cache.table(SCOPE).entries) <= 4 + 1  # Four cuts give at most five segments.
+    assert len(replica.cache._tables[SCOPE].entries) <= 4 + 1  # Four cuts give at most five segments.
 
 
 @pytest.mark.parametrize("words", [100, 10_000])

@@ -167,6 +167,17 @@ def test_context_dependent_special_tokens_are_not_split_points() -> None:
     assert kept.findall("<a></a>") == ["<a>", "</a>"]
 
 
+def test_varying_the_cache_salt_evicts_no_other_tenant() -> None:
+    cache = TokenCache(bytes_per_scope=6_000, max_scopes=2)
+    piece = Piece(TokenIds([7]), length=1)
+    cache.put(SCOPE, b"key", piece)
+    salted = [CacheScope(tenant="b", model="m", cache_salt=f"{number:064x}") for number in range(100)]
+    for scope in salted:
+        assert b"key" not in cache.table(scope)
+        cache.put(scope, b"key", piece)
+    assert [b"key" in cache.table(scope) for scope in (SCOPE, salted[0], salted[-1])] == [True, False, True]
+
+
 def test_size_is_bounded_and_the_least_recently_used_entry_is_evicted() -> None:
     limit = 6_000
     cache = TokenCache(bytes_per_scope=6_000, max_scopes=3)
@@ -180,7 +191,7 @@ def test_size_is_bounded_and_the_least_recently_used_entry_is_evicted() -> None:
         assert found is None or found == stored[scope, used]  # Eviction never corrupts a hit.
         stored[scope, key] = Piece(TokenIds([step] * rng.randrange(100)), step)
         cache.put(scope, key, stored[scope, key])
-        assert found is None or used in cache.table(scope).entries  # A miss is allowed, but a recent hit must stay.
+        assert found is None or used in cache.table(scope)  # A miss is allowed, but a recent hit must stay.
         assert cache.table(scope).get(key, Piece) == stored[scope, key]
         for table in cache._tables.values():
             assert table.size_bytes == sum(map(_size_bytes, table.entries.values())) <= limit

@@ -12,7 +12,7 @@ import pytest
 
 from segue_ingress.conversation.formats import CALL_FORMATS, THINK, ReasoningFormat
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
-from tests.services.ingress.support.fakes import generates
+from tests.services.ingress.support.fakes import fake_catalog, generates
 from tests.services.ingress.support.harness import running
 from tests.services.ingress.support.models import byte_level, decode, write_folder
 from tests.services.ingress.support.real_templates import FAMILIES, Family
@@ -32,7 +32,7 @@ def answer(family: Family, prompt: str, *, reasons: bool, text: str, calls: int)
     markers = spelling.reasoning or (ReasoningFormat("[THINK]", "[/THINK]") if "[THINK]" in family.source else THINK)
     start = "" if prompt.rstrip().endswith(markers.start.rstrip()) else markers.start
     if text and spelling.channels:
-        text = f"<|channel|>commentary<|message|>{text}{markers.end}"
+        text = spelling.commentary_opening + text + markers.end
     elif text and spelling.bare:
         text += spelling.start_marker
     reasoning = f"{start}Plan the step.{markers.end}" if reasons else ""
@@ -70,7 +70,9 @@ async def test_each_step_repeats_the_previous_prompt_and_answer(
 
     messages: list[dict[str, Any]] = [{"role": "user", "content": "Go."}]
     options = {"reasoning_effort": "high" if reasons else None, "guided_json": {"const": 1} if with_schema else None}
-    async with running(family.write_folder(tmp_path, special_markers=special_markers), script) as harness:
+    folder = family.write_folder(tmp_path, special_markers=special_markers)
+    # With one token for each byte, Muse Spark's system prompt nearly fills the usual context.
+    async with fake_catalog(folder, 8_192) as catalog, running(folder, script, shared_catalog=catalog) as harness:
         for _ in range(4):
             response = await harness.chat(messages=messages, tools=TOOLS, **options)
             assert response.status_code == 200, response.text
@@ -101,6 +103,27 @@ async def test_the_choice_of_format_is_logged(
     assert record.levelname == level
     assert reason in str(vars(record)) and "'model': 'm'" in str(vars(record))
     assert ("`tool_call_parser`" in record.getMessage()) == (reason == "unknown")
+
+
+async def test_a_tool_cannot_have_the_name_of_muses_channel_for_text(tmp_path: Path) -> None:
+    async with running(FAMILIES["muse_glimmer"].write_folder(tmp_path), generates([])) as harness:
+        response = await harness.chat(tools=[{"type": "function", "function": {"name": "user"}}])
+    assert response.status_code == 400
+    assert "'user' is reserved" in response.json()["error"]["message"]
+
+
+@pytest.mark.parametrize(("other_tool", "expected"), [("shell", ["git"]), ("git.push", [])])
+async def test_muses_call_to_a_forbidden_tool_does_not_become_one_to_an_allowed_tool(
+    other_tool: str, expected: list[str], tmp_path: Path
+) -> None:
+    family = FAMILIES["muse_glimmer"]
+    ids = family.model().control_tokens.encode(CALL_FORMATS["muse"].spell([("git.push", {})]) + family.eos)
+    tools = [{"type": "function", "function": {"name": name}} for name in ("git", other_tool)]
+    choice = {"type": "allowed_tools", "allowed_tools": {"mode": "auto", "tools": tools[:1]}}
+    async with running(family.write_folder(tmp_path), generates(ids)) as harness:
+        response = await harness.chat(tools=tools, tool_choice=choice)
+    calls = response.json()["choices"][0]["message"].get("tool_calls") or []
+    assert [call["function"]["name"] for call in calls] == expected
 
 
 async def test_a_refusal_that_no_rewrite_avoids_is_a_400(tmp_path: Path) -> None:

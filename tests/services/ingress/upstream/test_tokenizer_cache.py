@@ -15,8 +15,9 @@ import grpc
 import httpx2
 import pytest
 
-from segue.models.bundle import CHAT_TEMPLATE, TOKENIZER, Bundle, pack, read_bundle, unpack
+from segue.models.bundle import CHAT_TEMPLATE, Bundle, pack, read_bundle, unpack
 from segue.models.errors import ModelFilesError
+from segue.models.tokenizer_files import TOKENIZER
 from segue_ingress.tokenizing import isolated_tokenizer
 from tests.services.ingress.support.fakes import FakeCatalog, generates
 from tests.services.ingress.support.harness import Harness, running
@@ -46,6 +47,22 @@ async def publish(harness: Harness, **bundles: list[Bundle]) -> None:
     harness.catalog.bundles |= bundles
     calls = harness.catalog.call_count
     await until(lambda: harness.catalog.call_count > calls + 1, "the new list is fetched")
+
+
+async def test_an_unknown_call_format_is_warned_of_once_and_before_any_request(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def warnings() -> list[str]:
+        return [record.levelname for record in caplog.records if "format is unknown" in record.getMessage()]
+
+    unknown = changed(folder, {CHAT_TEMPLATE: "{{ tools }}" + PLAIN})
+    async with running(folder) as harness:
+        await publish(harness, unknown=[unknown])
+        await until(warnings, "the warning is logged")
+        harness.ingress.tokenizers._unload(unknown.digest)
+        await harness.ingress.api.directory.find("unknown")
+        assert harness.ingress.tokenizers.is_loaded(unknown.digest)
+    assert warnings() == ["WARNING"]
 
 
 async def assert_only_bad_is_unusable(harness: Harness, reason: str) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from segue.continuation.chain import plan, root
 from segue.continuation.chunking import NATIVE_CHUNKING
+from segue.continuation.tenancy import owner
 from segue.protocol.messages import DeclineReason, ErrorDelivery, OfferReply, Resident, StatusCode, Tier, TierCost
 from segue_router import planner
 from segue_router.catalog import chunk_lookup, model_resolver
@@ -36,8 +37,9 @@ async def report_tier_costs(harness: Harness) -> None:
     await until(lambda: all(view.costs for view in views().values()), "tier costs")
 
 
-async def run_request(harness: Harness, tokens: Sequence[int] = PROMPT) -> Job:
-    stream = await harness.ingress.submit(request(prompt=len(tokens), max_tokens=2, tokens=tuple(tokens)))
+async def run_request(harness: Harness, tokens: Sequence[int] = PROMPT, cache_salt: str = "") -> Job:
+    submitted = request(prompt=len(tokens), max_tokens=2, tokens=tuple(tokens), cache_salt=cache_salt)
+    stream = await harness.ingress.submit(submitted)
     job = await harness.worker.next()
     job.run()
     await stream.completed(tokens=2)
@@ -163,6 +165,16 @@ async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:
         await stream.completed(tokens=2)
 
 
+async def test_stored_chunks_are_offered_only_to_requests_with_their_cache_salt() -> None:
+    async with running(MANUAL) as harness:
+        await report_tier_costs(harness)
+        salted = request(tenant_salt="00" * 32, cache_salt="01" * 32)
+        harness.catalog.publish(PROMPT[:512], salted.prefix_salt)
+        for cache_salt, chunks in (("01" * 32, 2), ("02" * 32, 0), ("", 0)):
+            assert len((await run_request(harness, cache_salt=cache_salt)).offer.chain) == chunks
+        assert {(lookup.owner, lookup.tenant_salt) for lookup in harness.catalog.lookups} == {(owner("00" * 32), "")}
+
+
 async def test_only_the_uncached_suffix_is_fetched() -> None:
     async with running(MANUAL) as harness:
         await report_tier_costs(harness)
@@ -170,7 +182,8 @@ async def test_only_the_uncached_suffix_is_fetched() -> None:
         await run_request(harness)
         await run_request(harness, (*PROMPT, *range(300)))
         first, second = harness.catalog.lookups
-        assert (first.after, first.start, len(first.tokens)) == ("", 0, 599)  # The last token is always computed.
+        # The last token is always computed.
+        assert (first.after, first.start, len(first.tokens)) == (nodes[0].chunk.parent, 0, 599)
         assert (second.after, second.start, len(second.tokens)) == (nodes[1].chunk.hash, 512, 899 - 512)
 
 

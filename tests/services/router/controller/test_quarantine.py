@@ -90,6 +90,7 @@ def test_a_second_crash_report_quarantines_only_that_prompt_of_that_tenant_for_t
     error = driver.terminal
     assert isinstance(error, ErrorDelivery)
     assert (error.code, error.retry_after_ms) == (StatusCode.FAILED_PRECONDITION, 600_000)
+    assert status_of(driver, replace(POISON, cache_salt="ab" * 32)) == "quarantined"
     assert status_of(driver, replace(POISON, tenant="other")) == "ordinary"
     assert status_of(driver, replace(POISON, tokens=(9, *POISON.tokens[1:]))) == "ordinary"
     driver.now += QUARANTINE_MS - 1

@@ -99,13 +99,26 @@ class Driver:
                 self.runs[event.assignment].events.append(event)
 
     def reserve(
-        self, tokens, max_new_tokens=NEW_TOKENS, *, output_tokens=None, min_cached_tokens=0, chain=(), **fields
+        self,
+        tokens,
+        max_new_tokens=NEW_TOKENS,
+        *,
+        fingerprint="",
+        output_tokens=None,
+        min_cached_tokens=0,
+        chain=(),
+        **fields,
     ) -> Run:
         assignment = AssignmentId(f"r{len(self.runs)}", 1)
         fields = {"output_start": len(tokens), "max_new_tokens": max_new_tokens, "tenant_salt": SALT} | fields
         request = GenerationRequest(assignment.request_id, "model", tokens, **fields)
         reservation = self.engine.reserve(
-            assignment, request, output_tokens=output_tokens, min_cached_tokens=min_cached_tokens, chain=chain
+            assignment,
+            request,
+            fingerprint=fingerprint,
+            output_tokens=output_tokens,
+            min_cached_tokens=min_cached_tokens,
+            chain=chain,
         )
         self.runs[assignment] = Run(assignment, reservation)
         return self.runs[assignment]

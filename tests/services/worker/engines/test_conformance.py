@@ -254,6 +254,14 @@ async def test_prefixes_are_reused_only_within_a_tenant(driver: Driver) -> None:
     assert (await driver.generate(prompt(300), tenant_salt="cd" * 32)).computed_tokens == 300
 
 
+async def test_cache_salts_share_no_prefix_and_one_purge_forgets_them_all(driver: Driver) -> None:
+    for _ in range(2):
+        for salt in ("01" * 32, "02" * 32, ""):
+            assert (await driver.generate(prompt(300), cache_salt=salt)).computed_tokens == 300
+            assert (await driver.generate(prompt(300), cache_salt=salt)).computed_tokens <= driver.info.page_size
+        driver.engine.purge(owner(SALT))
+
+
 async def test_a_purge_forgets_the_cached_prefixes_and_checkpoints_of_one_tenant(driver: Driver) -> None:
     engine = driver.engine
     await driver.generate(prompt(300), tenant_salt="cd" * 32)

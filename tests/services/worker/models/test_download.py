@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from segue.models.errors import ModelFilesError, SourceOutageError
-from segue_worker.models.content import weights_identity
+from segue_worker.models.content import draft_weights_identity, unused_weights, weights_identity
 from segue_worker.models.download import check_disk_space, download
 from segue_worker.models.repository import WEIGHTS, WEIGHTS_INDEX, Repository
 from segue_worker.models.source import resolve
@@ -43,12 +43,44 @@ def repository_that(
     return Scripted("model", folder, sizes)
 
 
-@pytest.mark.parametrize("files", [FILES, {"config.json": b"{}", "tokenizer.json": b"{}", WEIGHTS: shard("a")}])
-def test_a_folder_is_loaded_and_hashed_with_all_its_safetensors_files(tmp_path: Path, files: dict[str, bytes]) -> None:
-    """An engine may read a file that the index does not name, such as an adapter or consolidated.safetensors."""
-    folder = load(tmp_path / "extra", files | {"consolidated.safetensors": shard("other")})
-    assert folder == tmp_path / "extra"
-    assert weights_identity(folder) != weights_identity(load(tmp_path / "plain", files))
+@pytest.mark.parametrize("files", [FILES, {"config.json": b"{}", "tokenizer.json": b"{}", WEIGHTS: shard("tensor0")}])
+@pytest.mark.parametrize(
+    ("name", "body"),
+    [
+        pytest.param("consolidated.safetensors", shard("other"), id="another format"),
+        pytest.param("consolidated.safetensors", b"version 1", id="Git LFS pointer"),
+        pytest.param("old.safetensors", shard("tensor0"), id="backup"),
+        pytest.param("._model.safetensors", bytes(4_096), id="macOS"),
+    ],
+)
+def test_only_the_models_own_shards_are_hashed(tmp_path: Path, files: dict[str, bytes], name: str, body: bytes) -> None:
+    folder = load(tmp_path / "extra", files | {name: body})
+    assert weights_identity(folder) == weights_identity(load(tmp_path / "plain", files))
+    assert unused_weights(folder) == (name,)
+
+
+def test_without_an_index_every_visible_file_is_a_shard(tmp_path: Path) -> None:
+    folder = load(tmp_path / "extra", FILES | {WEIGHTS_INDEX: None, "._0.safetensors": bytes(4_096)})
+    assert weights_identity(folder) == weights_identity(load(tmp_path / "plain", FILES))
+
+
+def test_the_hash_of_a_draft_model_covers_all_files_that_vllm_may_read(tmp_path: Path) -> None:
+    plain = load(tmp_path / "plain", FILES)
+    assert draft_weights_identity(plain) == weights_identity(plain)
+    extra = load(tmp_path / "extra", FILES | {"consolidated.safetensors": shard("other")})
+    assert draft_weights_identity(extra) != weights_identity(plain)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({WEIGHTS: shard("other")}, r"both model\.safetensors and the shards in .*, such as 0\.safetensors"),
+        ({"2.safetensors": shard("tensor0")}, r"'tensor0' is in both 0\.safetensors and 2\.safetensors"),
+    ],
+)
+def test_ambiguous_weights_are_refused_with_both_files(tmp_path: Path, change: dict[str, bytes], message: str) -> None:
+    with pytest.raises(ModelFilesError, match=message):
+        weights_identity(load(tmp_path / "model", FILES | change))
 
 
 def test_an_index_that_was_left_beside_a_single_file_is_ignored(tmp_path: Path) -> None:

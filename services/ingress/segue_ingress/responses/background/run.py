@@ -177,7 +177,8 @@ class Run:
         # The span's operation is "chat" only if the input is a conversation, so the request gets an empty one.
         request = replace(transcript.request, input=Conversation(()))
         model = record.job.request.model
-        images = ItemImages(self._api, self._tenant, record.input, stored=True)
+        tenant = replace(self._tenant, cache_salt=record.job.request.cache_salt)
+        images = ItemImages(self._api, tenant, record.input, stored=True)
         with inference_span(request, model, self._running.id, stream=False) as span:
             if not output.HasField("ending"):
                 output = await self._generate(transcript, output, partial(images.recover, tokenizer))
@@ -236,7 +237,7 @@ class Run:
         job = transcript.job
         if turn is None or transcript.finished is None:
             return None
-        scope = CacheScope(self._tenant.id, job.request.model, tokenizer.digest)
+        scope = CacheScope(self._tenant.id, job.request.model, tokenizer.digest, job.request.cache_salt)
         messages = to_messages(record.response["instructions"], record.input)
         prompt = TokenIds.from_bytes(job.prompt)
         generated = answer.turn_ids(tokenizer.chat_stop_ids)

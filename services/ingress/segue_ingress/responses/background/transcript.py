@@ -105,7 +105,8 @@ def make_job(generation: Generation, style: OutputStyle, deadline_ms: int) -> Ba
         deadline_ms=deadline_ms,
         format=_FORMAT.dump_json(job_format),
     )
-    # The salt is a secret, and must not be stored. Each run fills in both fields again.
+    # The tenant's salt is a secret, and must not be stored. Each run fills in both fields again. `cache_salt` stays,
+    # because it is a digest that reveals nothing without that secret.
     job.request.tenant = ""
     job.request.tenant_salt = ""
     _FORMAT.validate_json(job.format)  # Called only to raise, because pydantic writes deeper nesting than it reads.

@@ -203,6 +203,7 @@ class PagedEngine(Engine):
         assignment: AssignmentId,
         request: GenerationRequest,
         *,
+        fingerprint: str = "",
         output_tokens: int | None = None,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
@@ -212,10 +213,9 @@ class PagedEngine(Engine):
 
         `shared_tokens` is ignored. Only vLLM's sparse layer groups need it.
         """
-        fingerprint = self._info.model.fingerprint
-        salt = request.tenant_salt
-        # Requests share pages only within a namespace, which stands for one variant and one tenant.
-        namespace = Namespace(fingerprint, root(fingerprint, salt, NATIVE_CHUNKING), owner(salt))
+        fingerprint = fingerprint or self._info.model.fingerprint
+        root_hash = root(fingerprint, request.prefix_salt, NATIVE_CHUNKING)
+        namespace = Namespace(fingerprint, root_hash, owner(request.tenant_salt))
         allocation = AllocationRequest(
             namespace,
             request.tokens,

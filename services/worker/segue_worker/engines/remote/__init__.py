@@ -1,4 +1,4 @@
-"""The remote engine: a worker in front of a stock `vllm serve`, which it reaches through `/v1/completions`.
+"""The remote engine: a worker in front of a stock vLLM or SGLang server, which it reaches through `/v1/completions`.
 
 The server owns the model, the scheduler and the KV cache, so this engine stores nothing and admits by count
 (docs/remote.md).
@@ -10,6 +10,7 @@ The server owns the model, the scheduler and the KV cache, so this engine stores
 - `ranks` chooses the data-parallel rank for each job.
 - `answer` generates one job's tokens. Resuming a grammar or a penalty can take several HTTP requests.
 - `client` sends the HTTP requests.
+- `kinds` has what differs between vLLM and SGLang.
 - `completions`, `lark` and `penalties` translate requests, events, grammars and penalties. They do no I/O.
 - `prefixes` remembers which prefixes the server has probably cached, for routing.
 """

@@ -1,4 +1,4 @@
-"""Generate one job's tokens on a stock vLLM server, with as many HTTP requests as it takes.
+"""Generate one job's tokens on a stock server, with as many HTTP requests as it takes.
 
 `RemoteEngine` runs `Answer.generate` in a task for each job. An answer that was never interrupted takes one request,
 with the server's own grammar and penalties. But the server cannot start either in the middle of an answer. A resumed
@@ -29,15 +29,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from llguidance import LLTokenizer
 
-from segue.protocol.messages import FinishReason, GenerationRequest
+from segue.protocol.messages import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.grammar import Grammar, allows, only_token, unpack, validate_grammar
 from segue_worker.engines.remote.client import Client
@@ -52,17 +52,15 @@ from segue_worker.engines.remote.completions import (
     restrict_to_one_token,
 )
 from segue_worker.engines.remote.penalties import RepeatFinder, can_carry_penalties, carry_penalties
-from segue_worker.engines.remote.probes import GRAMMAR_FLAG, Capabilities
-
-_GRAMMAR_IGNORED = f"the vLLM server does not enforce the grammar; start it with {GRAMMAR_FLAG}"
+from segue_worker.engines.remote.probes import Capabilities, ServedModel
 
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """The connection and the resources that all answers from one vLLM server share.
+    """The connection and the resources that all answers from one server share.
 
     Attributes:
-        model: The model's name on the server.
+        models: The models that the worker serves, by fingerprint.
         vocab: The size of the model's vocabulary.
         capabilities: The results of the startup probes.
         grammar_tokenizer: The model's tokenizer, or None if llguidance cannot use it.
@@ -70,7 +68,7 @@ class Server:
     """
 
     client: Client
-    model: str
+    models: Mapping[str, ServedModel]
     vocab: int
     capabilities: Capabilities
     grammar_tokenizer: LLTokenizer | None
@@ -112,6 +110,7 @@ class Answer:
 
     Args:
         server: The server that generates it.
+        model: The base model or an adapter.
         job: The prompt and sampling parameters. Its tokens may end with the output of earlier attempts.
         rank: The data-parallel rank that gets all its requests, or None if the server has only one.
         salt_suffix: Appended to the tenant's cache salt. A purge changes it, so that older prefixes no longer match.
@@ -130,7 +129,13 @@ class Answer:
     """
 
     def __init__(
-        self, server: Server, job: GenerationRequest, rank: int | None, salt_suffix: str, stream_interval: int
+        self,
+        server: Server,
+        model: ServedModel,
+        job: GenerationRequest,
+        rank: int | None,
+        salt_suffix: str,
+        stream_interval: int,
     ) -> None:
         self.output: list[int] = []
         self.requests_sent = 0
@@ -140,6 +145,7 @@ class Answer:
         self.cancelled = False
 
         self._server = server
+        self._model = model
         self._job = job
         self._rank = rank
         self._salt_suffix = salt_suffix
@@ -147,6 +153,7 @@ class Answer:
         self._on_started: Callable[[], None] = lambda: None
         self._on_tokens: Callable[[CompletionEvent], None] = lambda _: None
         self._grammar: Grammar | None = None
+        self._prompt_logprobs = NO_PROMPT_LOGPROBS
         # This starts as the probes' result, and turns False if the server ignores a grammar for this answer.
         self._server_follows_grammar = server.capabilities.follows_grammars
         # Whether the last request ended at a forbidden token, which has not been replaced yet.
@@ -172,6 +179,11 @@ class Answer:
             InvalidJobError: If the job is invalid, or the server cannot be made to follow its grammar.
             ServerError: If the server fails a request.
         """
+        # vLLM looks up an adapter for each request's logits, but prompt logprobs need logits for each token. A CPU
+        # build crashes at that in any batch of several requests, and the API does not reveal the build.
+        if self._job.scores_prompt and (self._model.adapter_path or self._model.adapters):
+            raise InvalidJobError("prompt logprobs can crash a server that has LoRA adapters; use one without adapters")
+
         self._on_started = on_started
         self._on_tokens = on_tokens
         if self._job.sampling.grammar:
@@ -199,7 +211,7 @@ class Answer:
         # is not marked, and can run with the worker's checks alone.
         needs_server_grammar = job.non_preemptible and not job.resumed
         if needs_server_grammar and not self._server_follows_grammar:
-            raise InvalidJobError(_GRAMMAR_IGNORED)
+            raise self._grammar_ignored()
         self._grammar = Grammar(job, server.grammar_tokenizer, server.vocab, server.grammar_threads)
 
     async def _forced_token(self) -> int | None:
@@ -237,9 +249,16 @@ class Answer:
     async def _request_one_token(self) -> None:
         """Replace a forbidden token on a server that does not follow grammars."""
         completion = await self._restricted(self._next_completion(), restrict_to_one_token)
-        await self._run_request(completion)
-        if self._is_at_forbidden_token:  # The replacement was forbidden too.
-            raise InvalidJobError(_GRAMMAR_IGNORED)
+        with suppress(InvalidJobError):  # A large mask is sent as a grammar, which such a server may refuse.
+            await self._run_request(completion)
+        if self._is_at_forbidden_token:  # There was no replacement, or it was forbidden too.
+            raise self._grammar_ignored()
+
+    def _grammar_ignored(self) -> InvalidJobError:
+        kind = self._server.client.kind
+        return InvalidJobError(
+            f"the {kind.name} server does not enforce the grammar; start it with {kind.grammar_flag}"
+        )
 
     def _next_completion(self) -> _Completion:
         """Build the request that continues after the output so far."""
@@ -256,15 +275,16 @@ class Answer:
 
         # Unless it draws by position, a server restarts a seed's random numbers with each request. A resumed answer
         # would then repeat the numbers of its beginning, so it is sent without a seed.
-        seeded = capabilities.draws_by_position or not remainder.resumed
+        is_seed_usable = capabilities.draws_by_position or not remainder.resumed
+        seeded = is_seed_usable and self._server.client.kind.needs_seed(job)
         body = request_body(replace(remainder, sampling=sampling), self._server.vocab, seeded=seeded)
-        body["model"] = self._server.model
+        body["model"] = self._model.name
         body["cache_salt"] += self._salt_suffix
 
         # If a check can end the request at any token, the later tokens of the same event would be wasted work.
         is_resumed_grammar = self._grammar is not None and remainder.resumed
-        may_end_early = is_resumed_grammar or repeat_finder is not None
-        if self._stream_interval > 1 and not may_end_early:
+        may_be_aborted = is_resumed_grammar or repeat_finder is not None
+        if self._stream_interval > 1 and not may_be_aborted:
             body["stream_interval"] = self._stream_interval
         return _Completion(remainder, body, repeat_finder)
 
@@ -291,18 +311,21 @@ class Answer:
         self.is_delayed = True  # The request may wait in the server's queue.
         max_tokens = completion.body["max_tokens"]
         received = 0
-        final: CompletionEvent | None = None  # The event with the finish reason, once it has arrived.
+        final: CompletionEvent | None = None  # The event that ends the request's output, once it has arrived.
+        reason = FinishReason.UNSPECIFIED
 
         async with aclosing(self._server.client.complete(completion.body, self._rank, self._on_accepted)) as stream:
             async for data in stream:
                 if self.cancelled:
                     raise asyncio.CancelledError
-                event = read_event(data, completion.remainder, self._server.vocab, may_echo_prompt=received == 0)
+                event = read_event(data, completion.remainder, self._server.vocab)
+                if completion.remainder.scores_prompt and not received:
+                    event = self._with_prompt_logprobs(event)
                 if event.cached_tokens is not None and self.requests_sent == 1:
                     self.cached_tokens = event.cached_tokens
                 received += len(event.tokens)
                 if received > max_tokens or (event.tokens and final is not None):
-                    raise ServerError("the vLLM server generated more tokens than were requested")
+                    raise ServerError("the server generated more tokens than were requested")
 
                 if event.tokens:
                     self.is_delayed = True  # The check may wait for the grammar threads.
@@ -314,22 +337,32 @@ class Answer:
                         return
                     self.is_delayed = False
 
-                if event.finish_reason:
+                reason = event.finish_reason or reason
+                has_stop_token = bool(event.tokens) and event.tokens[-1] in self._job.stop_token_ids
+                if final is None and (reason or has_stop_token or received == max_tokens):
                     # Hold the last tokens back until the stream's usage event has given `cached_tokens`. A router
                     # completes the answer as soon as it has its last token.
                     final = event
                 else:
                     self._emit(event)
 
-        if final is None or not received:  # vLLM 0.32 gives no finish reason if it aborts before the first token.
-            raise AbortedError("the vLLM server's stream ended without an answer")
+        if final is None or not reason or not received:  # vLLM 0.32 gives no reason if it aborts before any token.
+            raise AbortedError("the server's stream ended without an answer")
         self._emit(final)
 
         # A request for a single token ends with "length" too, but the answer goes on.
         is_partial_request = max_tokens < completion.remainder.max_new_tokens
-        answer_continues = is_partial_request and final.finish_reason is FinishReason.LENGTH
-        if self._finish_reason is None and not answer_continues:
-            self._finish_reason = final.finish_reason
+        answer_continues = is_partial_request and reason is FinishReason.LENGTH
+        if self._finish_reason is None and not answer_continues and not self._server.client.kind.may_end_early:
+            self._finish_reason = reason
+
+    def _with_prompt_logprobs(self, event: CompletionEvent) -> CompletionEvent:
+        """Add the prompt's logprobs to the event with the first tokens. They may have come in an earlier event."""
+        if event.prompt_logprobs.logprobs:
+            self._prompt_logprobs = event.prompt_logprobs
+        if event.tokens and len(self._prompt_logprobs.logprobs) != len(self._job.tokens) - 1:
+            raise ServerError("the server did not send the prompt's logprobs")
+        return replace(event, prompt_logprobs=self._prompt_logprobs)
 
     def _on_accepted(self) -> None:
         if self.requests_sent == 1:

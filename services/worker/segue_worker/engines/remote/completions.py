@@ -1,7 +1,7 @@
 """Translate a job into the body of a `/v1/completions` request, and the stream's events into tokens. No I/O.
 
-`answer.py` and the startup probes use these functions to talk to a stock `vllm serve`. Every sampling parameter is
-sent, and the server's EOS is ignored, because the ingress has already applied the model's defaults.
+`answer.py` and the startup probes use these functions to talk to a server, in vLLM's format. Every sampling
+parameter is sent, and the server's EOS is ignored, because the ingress has already applied the model's defaults.
 
 A resumed job's earlier output can only be sent as part of the prompt. The features that depend on it fare as follows:
 
@@ -38,10 +38,11 @@ import numpy as np
 import numpy.typing as npt
 
 from segue.protocol.messages import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest, PromptLogprobs, TokenLogprobs
-from segue_worker.engines.base import MIN_LOGPROB
+from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
 from segue_worker.engines.remote.lark import mask_grammar, to_lark
 from segue_worker.engines.vllm_sampling import (
     MAX_ALLOWED_TOKENS,
+    MAX_STOP_TOKENS,
     choice_seed,
     clamped_bias,
     distribution_parameters,
@@ -53,6 +54,8 @@ Json = dict[str, Any]
 _MAX_BIAS = 100.0  # vLLM's API clamps to this, and JSON has no infinity.
 # The server adds its model's EOS tokens to a request's stop tokens, even with `ignore_eos`. Its API does not list them.
 _MAX_SERVER_EOS_TOKENS = 32
+# Behind the Rust front end, too many stop tokens end the engine even without `min_tokens`.
+_MAX_STOP_TOKENS = MAX_STOP_TOKENS - _MAX_SERVER_EOS_TOKENS
 # An event's finish reason is null until the request ends.
 _FINISH_REASONS = {None: FinishReason.UNSPECIFIED, "stop": FinishReason.STOP, "length": FinishReason.LENGTH}
 
@@ -69,6 +72,10 @@ class AbortedError(ServerError):
     """The server has aborted the request, as it does in an orderly shutdown."""
 
 
+class NotReadyError(ServerError):
+    """The server asks for no new requests, as SGLang does while it starts or shuts down."""
+
+
 class BrokenStreamError(ServerError):
     """The connection ended after the server had accepted the request."""
 
@@ -78,6 +85,7 @@ class CompletionEvent:
     """One server-sent event of a completion.
 
     The stream's last event has only the usage: no tokens, and `cached_tokens` if the server reports its cache hits.
+    vLLM's Rust front end also sends `prompt_logprobs` and `finish_reason` in events without tokens.
     """
 
     tokens: tuple[int, ...] = ()
@@ -94,9 +102,9 @@ class _Restriction(NamedTuple):
     min_tokens: int
 
 
-def cache_salt(tenant_salt: str) -> str:
-    """Return the salt that keeps a tenant's prefixes apart in the server. It does not reveal `tenant_salt`."""
-    return hmac.new(tenant_salt.encode(), b"segue remote cache salt", "sha256").hexdigest()
+def cache_salt(prefix_salt: str) -> str:
+    """Return the salt that keeps a request's prefixes apart in the server. It does not reveal `prefix_salt`."""
+    return hmac.new(prefix_salt.encode(), b"segue remote cache salt", "sha256").hexdigest()
 
 
 def request_body(job: GenerationRequest, vocab: int, *, seeded: bool) -> Json:
@@ -110,7 +118,11 @@ def request_body(job: GenerationRequest, vocab: int, *, seeded: bool) -> Json:
     Raises:
         InvalidJobError: If no server could run the job.
     """
-    validate_for_vllm(job, vocab, added_stop_tokens=_MAX_SERVER_EOS_TOKENS)
+    validate_for_vllm(job, vocab)
+    stops = len(job.stop_token_ids)
+    if stops > _MAX_STOP_TOKENS:
+        raise InvalidJobError(f"there are {stops} stop tokens, including EOS; use at most {_MAX_STOP_TOKENS}")
+
     sampling = job.sampling
     earlier_tokens = len(job.tokens) - job.output_start
     remaining_min_tokens = max(0, sampling.min_tokens - earlier_tokens)
@@ -122,7 +134,7 @@ def request_body(job: GenerationRequest, vocab: int, *, seeded: bool) -> Json:
         **distribution_parameters(sampling, vocab),
         "stop_token_ids": stop_token_ids,
         "ignore_eos": True,
-        "cache_salt": cache_salt(job.tenant_salt),
+        "cache_salt": cache_salt(job.prefix_salt),
         "return_token_ids": True,
         "stream": True,
         "stream_options": {"include_usage": True},
@@ -184,17 +196,13 @@ def _first_token_restriction(body: Json, mask: npt.NDArray[np.bool_]) -> _Restri
     return _Restriction(allowed, min_tokens=0)
 
 
-def read_event(
-    event: Mapping[str, Any], job: GenerationRequest, vocab: int, *, may_echo_prompt: bool
-) -> CompletionEvent:
+def read_event(event: Mapping[str, Any], job: GenerationRequest, vocab: int) -> CompletionEvent:
     """Convert one event of a job's stream.
 
     Args:
         event: The event's JSON object.
         job: The job that was passed to `request_body`.
         vocab: The size of the model's vocabulary.
-        may_echo_prompt: True until an event of the stream has had tokens. If the job `scores_prompt`, the first event
-            with tokens starts with the prompt's. For other jobs the value is ignored.
 
     Raises:
         ServerError: If the server gave up on the request, or the event is malformed or has a token outside `vocab`.
@@ -203,15 +211,15 @@ def read_event(
         if not event["choices"]:
             return _read_usage(event["usage"], job)
         (choice,) = event["choices"]
-        result = _read_choice(choice, job, may_echo_prompt=may_echo_prompt)
+        result = _read_choice(choice, job)
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
-        raise ServerError(f"the server's answer is not in vLLM's format ({type(error).__name__})") from None
+        raise ServerError(f"the server's answer has an unexpected format ({type(error).__name__})") from None
 
     alternatives = (token for entry in result.logprobs for token in entry.top_ids)
     ids = (*result.tokens, *alternatives, *result.prompt_logprobs.top_ids)
     if not all(type(token) is int and 0 <= token < vocab for token in ids):
         raise ServerError(
-            f"the vLLM server sent a token id outside the vocabulary of {vocab}; check that it runs the worker's model"
+            f"the server sent a token id outside the vocabulary of {vocab}; check that it runs the worker's model"
         )
     return result
 
@@ -225,18 +233,18 @@ def _read_usage(usage: Mapping[str, Any], job: GenerationRequest) -> CompletionE
     return CompletionEvent(cached_tokens=min(max(int(cached_tokens), 0), max_cached_tokens))
 
 
-def _read_choice(choice: Mapping[str, Any], job: GenerationRequest, *, may_echo_prompt: bool) -> CompletionEvent:
+def _read_choice(choice: Mapping[str, Any], job: GenerationRequest) -> CompletionEvent:
     reason = _FINISH_REASONS.get(choice.get("finish_reason"))
     if reason is None:
-        problem = f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}"
+        problem = f"the server ended the request with finish reason {choice['finish_reason']!r}"
         raise AbortedError(problem) if choice["finish_reason"] == "abort" else ServerError(problem)
 
     # With prompt logprobs, tokens come as names such as "token_id:42", and the first names repeat the prompt.
     # For a prompt of 3 tokens, the indices 1 and 2 give its logprobs, and the output starts at index 3.
     echoed_tokens = 0
     if job.scores_prompt:
-        names = choice["logprobs"]["tokens"] if choice["logprobs"] else ()
-        if may_echo_prompt and names:
+        names = choice["logprobs"]["tokens"] if choice.get("logprobs") else ()
+        if names and choice["logprobs"]["top_logprobs"][0] is None:  # Nothing predicts the prompt's first token.
             echoed_tokens = len(job.tokens)
         tokens = tuple(_token_id(name) for name in names[echoed_tokens:])
     else:
@@ -246,7 +254,6 @@ def _read_choice(choice: Mapping[str, Any], job: GenerationRequest, *, may_echo_
     output_indices = range(echoed_tokens, echoed_tokens + len(tokens)) if sampling.logprobs else ()
     logprobs = tuple(_read_logprobs(choice["logprobs"], index, sampling.logprobs) for index in output_indices)
 
-    # Nothing predicts the prompt's first token, so it has no logprob.
     prompt = [_read_logprobs(choice["logprobs"], index, sampling.prompt_logprobs) for index in range(1, echoed_tokens)]
     prompt_logprobs = PromptLogprobs(
         tuple(entry.logprob for entry in prompt),

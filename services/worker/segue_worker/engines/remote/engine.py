@@ -1,4 +1,4 @@
-"""The remote engine: the interface of `engines/base.py`, implemented by HTTP requests to a stock `vllm serve`.
+"""The remote engine: the interface of `engines/base.py`, implemented by HTTP requests to a vLLM or SGLang server.
 
 Everything runs on the worker's event loop. A `Job` (ranks.py) records one assignment:
 
@@ -98,22 +98,23 @@ class _DelayedJobs:
     """
 
     jobs: Mapping[AssignmentId, Job]
+    preempts_in_order: bool
 
     def __contains__(self, assignment: object) -> bool:
         job = self.jobs.get(assignment) if isinstance(assignment, AssignmentId) else None
         if job is None or job.answer is None or job.rank is None:
             return False
         # The job may be waiting in the server's queue or for its grammar, or the server may have preempted it.
-        return job.answer.is_delayed or job.rank.may_be_preempted(job)
+        return job.answer.is_delayed or not self.preempts_in_order or job.rank.may_be_preempted(job)
 
 
 class RemoteEngine:
-    """Implements `Engine` for one model of a vLLM server. The public methods are documented in `engines.base`.
+    """Implements `Engine` for a server's model and its adapters. The public methods are documented in `engines.base`.
 
     Args:
         info: The engine's fixed properties.
-        server: The HTTP client, the model's name on the server, and the capabilities that were probed at startup. The
-            engine shuts down `server.grammar_threads` when it closes.
+        server: The HTTP client, the models, and the capabilities that were probed at startup. The engine shuts down
+            `server.grammar_threads` when it closes.
         warmup_timeout_s: The limit for each test prompt of the warm-up.
     """
 
@@ -128,7 +129,7 @@ class RemoteEngine:
         rank_count = server.capabilities.ranks
         cache_tokens = server.capabilities.cache_tokens
         capacity_chunks = DEFAULT_CHUNKS if cache_tokens is None else cache_tokens // chunk_tokens
-        self._prefixes = RecentPrefixes(info.model.fingerprint, chunk_tokens, capacity_chunks, rank_count)
+        self._prefixes = RecentPrefixes(chunk_tokens, capacity_chunks, rank_count)
         self._costs = StepCosts(info.max_num_batched_tokens)
         self._ranks = Ranks(rank_count, info.lanes // rank_count, self._prefixes, self._costs)
 
@@ -172,7 +173,8 @@ class RemoteEngine:
             tenant="",
             tenant_salt=secrets.token_hex(32),
         )
-        body = request_body(request, vocab, seeded=True) | {"model": self._server.model}
+        model = self._server.models[self._info.model.fingerprint]
+        body = request_body(request, vocab, seeded=True) | {"model": model.name}
 
         started_at = time.monotonic()
         try:
@@ -182,7 +184,7 @@ class RemoteEngine:
         except (ServerError, ValueError, TimeoutError) as error:
             problem = str(error) or "no answer in time"
             raise StartError(
-                f"rank {rank.number} of the vLLM server cannot run a test prompt ({problem})", remedy="see its log"
+                f"rank {rank.number} of the server cannot run a test prompt ({problem})", remedy="see its log"
             ) from error
 
         # The time between the first and the last event is decode, and the time before the first event is prefill.
@@ -216,6 +218,7 @@ class RemoteEngine:
         assignment: AssignmentId,
         request: GenerationRequest,
         *,
+        fingerprint: str = "",
         output_tokens: int | None = None,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
@@ -226,12 +229,12 @@ class RemoteEngine:
         remaining_context = max(1, self._info.model.max_context - len(request.tokens))
         request = replace(request, max_new_tokens=min(request.max_new_tokens, remaining_context))
 
-        job = Job(assignment, request)
+        job = Job(assignment, request, fingerprint or self._info.model.fingerprint)
         self._jobs[assignment] = job
         with suppress(IdentityError):  # For a malformed salt, `owner` stays empty.
             job.owner = tenancy.owner(request.tenant_salt or _NO_TENANT_SALT)
         job.salt_suffix = self._salt_suffixes.get(job.owner, "")
-        job.chunks = self._hash_chunks(request, request.tokens)
+        job.chunks = self._hash_chunks(job, request.tokens)
 
         # The job has no rank yet, so assume the rank with the longest prefix.
         cached_tokens = max(self._prefixes.cached_tokens(rank.number, job.chunks) for rank in self._ranks.all)
@@ -250,7 +253,8 @@ class RemoteEngine:
         rank.add(job, now)  # This also sets `job.rank` and `job.submitted_at`.
 
         stream_interval = math.ceil(self._ranks.running_jobs / _MAX_SERVER_EVENTS_PER_STEP)
-        job.answer = Answer(self._server, job.request, self._rank_header(rank), job.salt_suffix, stream_interval)
+        model = self._server.models[job.fingerprint]
+        job.answer = Answer(self._server, model, job.request, self._rank_header(rank), job.salt_suffix, stream_interval)
         job.task = spawn(self._run(job, rank, job.answer), "remote job")
         # A task that is cancelled before it starts runs none of its code, so a callback emits `JobEnded`.
         job.task.add_done_callback(partial(self._on_job_done, job, rank))
@@ -272,7 +276,7 @@ class RemoteEngine:
         self._reserved_pages -= self._pages_for(len(request.tokens) + request.max_new_tokens)
         if job.output:
             computed_tokens = request.tokens + job.output[:-1]  # The last token has no KV cache.
-            self._record_cached_chunks(job, self._hash_chunks(request, computed_tokens, known=job.chunks))
+            self._record_cached_chunks(job, self._hash_chunks(job, computed_tokens))
         return ()
 
     def purge(self, owner: str) -> Collection[AssignmentId]:
@@ -285,7 +289,7 @@ class RemoteEngine:
         """Record that a job's rank has cached these chunks, unless the tenant was purged after the job arrived."""
         assert job.rank is not None
         if job.salt_suffix == self._salt_suffixes.get(job.owner, ""):
-            self._prefixes.add(job.rank.number, job.owner, chunks)
+            self._prefixes.add(job.rank.number, job.fingerprint, job.owner, chunks)
 
     # --- Observation ---
 
@@ -316,7 +320,7 @@ class RemoteEngine:
             pages=groups,
             evicted_pages={},
             prefilled_tokens=self._prefilled_tokens,
-            delayed_jobs=_DelayedJobs(self._jobs),
+            delayed_jobs=_DelayedJobs(self._jobs, self._client.kind.preempts_in_order),
             silence_ms=self._health.silence_ms,
         )
 
@@ -466,12 +470,11 @@ class RemoteEngine:
         if events:
             self._sink(events)
 
-    def _hash_chunks(
-        self, request: GenerationRequest, tokens: Sequence[int], known: Sequence[chains.Node] = ()
-    ) -> list[chains.Node]:
-        """Hash the full chunks of `tokens`. `known` holds its first chunks, if they are already hashed."""
+    def _hash_chunks(self, job: Job, tokens: Sequence[int]) -> list[chains.Node]:
+        """Hash the full chunks of a job's `tokens`, of which `job.chunks` are the first."""
+        known = job.chunks
         try:
-            root = chains.root(self._info.model.fingerprint, request.tenant_salt or _NO_TENANT_SALT, self._chunking)
+            root = chains.root(job.fingerprint, job.request.prefix_salt or _NO_TENANT_SALT, self._chunking)
             parent = known[-1].hash if known else root
             start = known[-1].end if known else 0
             return [*known, *chains.chunks_after(parent, tokens[start:], start, self._chunking)]

@@ -1,11 +1,11 @@
-"""Connect to the vLLM server that the worker's settings name, and build the remote engine around it.
+"""Connect to the server that the worker's settings name, and build the remote engine around it.
 
 The worker's `server.py` calls `load_remote_engine` once at startup. It takes four steps:
 
 1. Find the model on the server. A `ServedModel` has its `name` there, and the hub id or path of its files as `root`.
 2. Fetch the model's tokenizer and configuration, but not its weights.
 3. Probe the server's `Capabilities` with test requests.
-4. Derive the fingerprint and the engine's limits.
+4. Derive the fingerprints of the model and its LoRA adapters, and the engine's limits.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -21,9 +22,9 @@ from tokenizers import Tokenizer
 from segue.continuation.fingerprint import NumericVariant, fingerprint
 from segue.continuation.hashing import derive
 from segue.continuation.layout import Layout, OpaqueGroup
-from segue.models.bundle import TOKENIZER
 from segue.models.errors import ModelError, ModelFilesError
-from segue.protocol.catalog_facts import REMOTE_DEVICE, Model
+from segue.models.tokenizer_files import TOKENIZER
+from segue.protocol.catalog_facts import MAX_MODELS_PER_WORKER, REMOTE_DEVICE, SERVED_NAME, Model
 from segue.protocol.messages import SamplingFeature
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
@@ -32,13 +33,14 @@ from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.remote.answer import Server
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.engine import RemoteEngine
-from segue_worker.engines.remote.probes import GRAMMAR_FLAG, Capabilities, Prober, ServedModel, find_model
+from segue_worker.engines.remote.probes import Capabilities, Prober, ServedModel, find_model
 from segue_worker.models.startup import fetch_metadata, fetch_weights
 from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
 
 _GRAMMAR_THREADS = 2
+_MAX_ADAPTERS = MAX_MODELS_PER_WORKER - 1
 _PAGE_TOKENS = 256
 LAYOUT = Layout((OpaqueGroup(window=None, page_tokens=_PAGE_TOKENS, page_bytes=1),))
 """A placeholder, because the server's KV layout is unknown and nothing is stored. It sets routing's chunk length."""
@@ -57,6 +59,7 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
     # Without the setting `model`, the worker takes the files from the hub id or path that the server has loaded.
     client = Client(settings)
     served = await find_model(client, settings)
+    kind = client.kind
     if "model" not in settings.model_fields_set:
         name = settings.served_model_name or served.name
         settings = settings.model_copy(update={"model": served.root, "served_model_name": name})
@@ -69,26 +72,29 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
 
     prober = Prober(client, served.name, tokenizer, vocab, settings.effective_engine_timeout_s)
     capabilities = await prober.probe()
-    info = await asyncio.to_thread(_describe, settings, served, capabilities, folder, vocab)
+    adapters = _choose_adapters(served, settings.model_name)
+    info = await asyncio.to_thread(_describe, settings, kind.name, served, adapters, capabilities, folder, vocab)
     log.info(
-        "connected to the vLLM server",
+        f"connected to the {kind.name} server",
         url=client.url,
         version=capabilities.version,
         model=served.name,
+        adapters=",".join(info.adapters),
         ranks=capabilities.ranks,
         context=info.model.max_context,
         non_preemptible_features=",".join(info.non_preemptible_features),
     )
     if not capabilities.follows_grammars:
-        log.warning(f"structured output and forced tool calls are refused; start vLLM with {GRAMMAR_FLAG}")
+        log.warning(f"structured output and forced tool calls are refused; start {kind.name} with {kind.grammar_flag}")
     if not capabilities.reports_cached_tokens:
-        log.warning("responses will report 0 cached tokens; start vLLM with --enable-prompt-tokens-details")
+        log.warning(f"responses will report 0 cached tokens; start {kind.name} with {kind.cached_tokens_flag}")
 
     grammar_tokenizer = await asyncio.to_thread(load_grammar_tokenizer, folder, eos=(), override=settings.tokenizer)
     grammar_threads = ThreadPoolExecutor(_GRAMMAR_THREADS, thread_name_prefix="grammar")
+    fingerprints = [model.fingerprint for model in info.models.values()]
     server = Server(
         client=client,
-        model=served.name,
+        models=dict(zip(fingerprints, [served, *adapters], strict=True)),
         vocab=vocab,
         capabilities=capabilities,
         grammar_tokenizer=grammar_tokenizer,
@@ -111,29 +117,58 @@ def _read_model(settings: WorkerSettings, folder: Path) -> tuple[Tokenizer, int]
         ) from error
 
 
+def _choose_adapters(base: ServedModel, served_name: str) -> list[ServedModel]:
+    """Return the adapters that the worker can register beside the base model, and warn of the others."""
+    chosen: list[ServedModel] = []
+    for adapter in base.adapters:
+        if adapter.name == served_name or not SERVED_NAME.fullmatch(adapter.name):
+            reason = "it needs a name of its own, of up to 256 ASCII characters without spaces"
+        elif len(chosen) == _MAX_ADAPTERS:
+            reason = f"a worker serves at most {_MAX_ADAPTERS}; spread the adapters over more servers"
+        else:
+            chosen.append(adapter)
+            continue
+        log.warning("a LoRA adapter is not served", adapter=adapter.name, reason=reason)
+    return chosen
+
+
 def _describe(
-    settings: WorkerSettings, served: ServedModel, capabilities: Capabilities, folder: Path, vocab: int
+    settings: WorkerSettings,
+    server_name: str,
+    served: ServedModel,
+    adapters: Sequence[ServedModel],
+    capabilities: Capabilities,
+    folder: Path,
+    vocab: int,
 ) -> EngineInfo:
-    """Describe the engine. The worker cannot read the weights, so it hashes the served name and config.json instead."""
-    weights_hash = derive("weights", "remote", settings.model_name, (folder / "config.json").read_bytes()).hex()
+    """Describe the engine.
+
+    The worker cannot read the weights, so it hashes the served name and config.json instead, and for an adapter also
+    its name and path.
+    """
+    base_weights = ("remote", settings.model_name, (folder / "config.json").read_bytes())
     version = re.sub(r"[^a-z0-9]", "_", capabilities.version.lower()) or "unknown"
     variant = NumericVariant(
         device=REMOTE_DEVICE,
         dtype="unknown",
         quant="unknown",
-        attention=f"vllm-{version}",
+        attention=f"{server_name.lower()}-{version}",
         head_product="unknown",
         revision=1,
     )
-    model = Model(
-        fingerprint=fingerprint(weights_hash, {"vocab_size": vocab}, LAYOUT, variant),
-        groups=catalog_groups(LAYOUT),
-        chunk_tokens=LAYOUT.chunking.chunk_tokens,
-        weights_hash=weights_hash,
-        variant=variant.text,
-        max_context=min(settings.max_context or served.max_context, served.max_context),
-        vocab_size=vocab,
-    )
+
+    def describe_model(model: ServedModel) -> Model:
+        adapter_weights = (model.name, model.adapter_path) if model.adapter_path else ()
+        weights_hash = derive("weights", *base_weights, *adapter_weights).hex()
+        return Model(
+            fingerprint=fingerprint(weights_hash, {"vocab_size": vocab}, LAYOUT, variant),
+            groups=catalog_groups(LAYOUT),
+            chunk_tokens=LAYOUT.chunking.chunk_tokens,
+            weights_hash=weights_hash,
+            variant=variant.text,
+            max_context=min(settings.max_context or model.max_context, model.max_context),
+            vocab_size=vocab,
+        )
 
     # The settings' own defaults suit the other engines, so only values that the operator has given count.
     given = settings.model_fields_set
@@ -146,7 +181,7 @@ def _describe(
     if not capabilities.draws_by_position:
         non_preemptible_features.append(SamplingFeature.SEED)
     return EngineInfo(
-        model=model,
+        model=describe_model(served),
         served_model_name=settings.model_name,
         layout=LAYOUT,
         page_size=_PAGE_TOKENS,
@@ -156,4 +191,5 @@ def _describe(
         non_preemptible_features=tuple(non_preemptible_features),
         ranks=capabilities.ranks,
         allows_overtaking=False,
+        adapters={adapter.name: describe_model(adapter) for adapter in adapters},
     )

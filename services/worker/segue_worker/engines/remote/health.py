@@ -1,10 +1,10 @@
-"""Watch a vLLM server, tell routers how long it has been silent, and stop the worker if it is down.
+"""Watch a server, tell routers how long it has been silent, and stop the worker if it is down.
 
-Any token shows that the server is alive, and so does a successful `/health`. That is requested twice a second, and
+Any token shows that the server is alive, and so does a successful health check. That is requested twice a second, and
 whenever a job fails. If it does not succeed, the first matching row applies:
 
     observation                              meaning                the worker
-    `/health` reports a dead engine          its engine crashed     sends a crash report, and exits
+    the check reports a dead engine          its engine crashed     sends a crash report, and exits
     tokens still arrive                      it is only busy        goes on
     a request has just got error 500         its engine crashed     sends a crash report, and exits
     a stream has just broken off             it was killed          exits
@@ -13,6 +13,9 @@ whenever a job fails. If it does not succeed, the first matching row applies:
 
 Only a crash report names prompts, because a prompt is no likely cause of a kill or of a lost network.
 An orderly shutdown also ends with a dead engine. So there is no crash report if the server has just aborted a request.
+
+While a server says that it is not ready, its tokens do not count. SGLang says so after SIGTERM, but serves on until it
+has no request left. As a silent server, it loses its requests to the other workers, and can then exit.
 """
 
 from __future__ import annotations
@@ -24,13 +27,19 @@ from collections.abc import Callable
 
 from segue.supervision import report_crash, spawn, wait_until_set
 from segue_worker.engines.remote.client import Client, Connection, check_health
-from segue_worker.engines.remote.completions import AbortedError, BrokenStreamError, EngineError, ServerError
+from segue_worker.engines.remote.completions import (
+    AbortedError,
+    BrokenStreamError,
+    EngineError,
+    NotReadyError,
+    ServerError,
+)
 
 _INTERVAL_S = 0.5
 _RETRY_S = 0.1
 _ATTEMPTS = 3
 _MAX_SILENCE_S = 8.0
-"""vLLM takes longer than this to start, so a server's restart also restarts its worker, which probes it again."""
+"""A server takes longer than this to start, so its restart also restarts its worker, which probes it again."""
 _MAX_JOB_DELAY_S = 2.0
 _SHUTDOWN_S = 10.0  # How long an aborted request counts as a sign of a shutdown.
 
@@ -42,7 +51,8 @@ class HealthMonitor:
         self._client = client
         self._on_engine_failed = on_engine_failed
         self._task: asyncio.Task[None] | None = None
-        self._silent_since: float | None = None  # Set from the start of a check until `/health` succeeds.
+        self._silent_since: float | None = None  # Set from the start of a check until one succeeds.
+        self._is_not_ready = False  # Set from a `NotReadyError` until a check succeeds.
         self._last_tokens_at = -math.inf
         self._last_abort_at = -math.inf
         self._job_errors: set[type[ServerError]] = set()  # Since the latest check began.
@@ -57,7 +67,7 @@ class HealthMonitor:
         return int(1e3 * (time.monotonic() - max(self._silent_since, self._last_tokens_at)))
 
     def start(self) -> None:
-        self._task = spawn(self._run(), "vLLM server's health")
+        self._task = spawn(self._run(), "server's health")
 
     async def aclose(self) -> None:
         # The HTTP client can swallow a cancellation as it connects.
@@ -65,7 +75,8 @@ class HealthMonitor:
             await asyncio.wait({self._task}, timeout=_RETRY_S)
 
     def record_tokens(self) -> None:
-        self._last_tokens_at = time.monotonic()
+        if not self._is_not_ready:
+            self._last_tokens_at = time.monotonic()
 
     async def check_after(self, error: ServerError) -> None:
         """Check the server because a job has failed. Hundreds of streams fail at once, and they share one check.
@@ -86,7 +97,8 @@ class HealthMonitor:
             was_shut_down = time.monotonic() < self._last_abort_at + _SHUTDOWN_S
             if isinstance(problem, EngineError) and not was_shut_down:
                 self._on_engine_failed()
-            message = f"the vLLM server at {self._client.url} is down: {problem}; a restarted worker waits for it"
+            server = f"the {self._client.kind.name} server at {self._client.url}"
+            message = f"{server} is down: {problem}; a restarted worker waits for it"
             report_crash("the engine failed", ServerError(message))
 
     async def _wait_until_down(self, connection: Connection) -> ServerError:
@@ -111,7 +123,7 @@ class HealthMonitor:
                 return problem
 
     async def _check(self, connection: Connection) -> ServerError | None:
-        """Request `/health` until it succeeds. Return the problem, or None if the server is healthy or only busy."""
+        """Repeat the check until it succeeds. Return the problem, or None if the server is healthy or only busy."""
         if self._silent_since is None:
             self._silent_since = time.monotonic()
         problem = None
@@ -119,12 +131,15 @@ class HealthMonitor:
             began_at = time.monotonic()
             await asyncio.sleep(attempt * _RETRY_S)
             try:
-                await check_health(connection)
+                await check_health(connection, self._client.kind)
             except ServerError as error:
+                if isinstance(error, NotReadyError):
+                    self._is_not_ready = True
                 if not isinstance(problem, EngineError):  # A crashed vLLM may also exit between two attempts.
                     problem = error
             else:
                 self._silent_since = None
+                self._is_not_ready = False
                 return None
 
         # Only the last attempt's tokens count. Earlier ones may have been on their way when the server died.

@@ -1,7 +1,7 @@
-"""Write grammars in llguidance's Lark syntax, for the remote engine's requests to a vLLM server.
+"""Write grammars in llguidance's Lark syntax, for the remote engine's requests to a server.
 
 A request's grammar is either Lark text, or JSON of the form `{"grammars": [...]}`. In that list, the first grammar can
-refer to the others as `@name`. vLLM's API takes only a single text, so `to_lark` inlines them. In this syntax,
+refer to the others as `@name`. A server takes only a single text, so `to_lark` inlines them. In this syntax,
 `<[5,7-9]>` matches one token with any of these ids.
 """
 

@@ -1,4 +1,4 @@
-"""Remember which prefixes a remote vLLM server has probably cached, so that a conversation returns to the same rank.
+"""Remember which prefixes a remote server has probably cached, so that a conversation returns to the same rank.
 
 `RemoteEngine` adds a job's chunks once the server has computed them. The server reports no evictions, so this module
 imitates them: for each data-parallel rank, it keeps an LRU list of chunk hashes that is as large as that rank's cache.
@@ -38,8 +38,7 @@ class RecentPrefixes:
         advertised: The prefixes that heartbeats report to the routers.
     """
 
-    def __init__(self, fingerprint: str, chunk_tokens: int, capacity: int, ranks: int) -> None:
-        self._fingerprint = fingerprint
+    def __init__(self, chunk_tokens: int, capacity: int, ranks: int) -> None:
         self._capacity = min(capacity, MAX_CHUNKS)
         self._advertised_stride = max(1, math.ceil(ranks * self._capacity / MAX_CHUNKS))
         # For each rank, the owners of its chunks by hash, least recently used first.
@@ -50,7 +49,7 @@ class RecentPrefixes:
         """Return the length of the longest prefix of a sequence that a rank has probably cached."""
         return prefix_tokens(chunks, self._owners_by_rank[rank])
 
-    def add(self, rank: int, owner: str, chunks: Sequence[Node]) -> None:
+    def add(self, rank: int, fingerprint: str, owner: str, chunks: Sequence[Node]) -> None:
         """Mark a sequence's chunks as just used on a rank, and evict the least recently used chunks."""
         owners = self._owners_by_rank[rank]
         chunks = chunks[: self._capacity]
@@ -60,7 +59,7 @@ class RecentPrefixes:
         while len(owners) > self._capacity:
             self._remove(owners, next(iter(owners)))
         for chunk in chunks[:: self._advertised_stride]:
-            self.advertised.add(chunk.hash, chunk.end, self._fingerprint)
+            self.advertised.add(chunk.hash, chunk.end, fingerprint)
 
     def purge(self, owner: str) -> None:
         """Forget a tenant's chunks."""

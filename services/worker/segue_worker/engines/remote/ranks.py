@@ -45,6 +45,7 @@ class Job:
     """One assignment of the remote engine, from `reserve` to `release`. Times are in seconds of `time.monotonic`.
 
     Attributes:
+        fingerprint: Identifies the model, which may be an adapter.
         owner: The tenant's owner id, or empty if its salt is invalid.
         salt_suffix: Appended to the tenant's cache salt. Each purge of the tenant changes it for later jobs.
         chunks: The hashed full chunks of the input.
@@ -64,6 +65,7 @@ class Job:
 
     assignment: AssignmentId
     request: GenerationRequest
+    fingerprint: str
     owner: str = ""
     salt_suffix: str = ""
     chunks: Sequence[Node] = ()
@@ -199,8 +201,8 @@ class Rank:
     def may_be_preempted(self, job: Job) -> bool:
         """Return whether an engine preemption in the server could explain why a job gets no tokens.
 
-        vLLM preempts its latest request first, and continues it before any later request. So the job cannot have been
-        preempted if a later request is still generating.
+        The server must preempt in order (`ServerKind.preempts_in_order`). The job then cannot have been preempted if a
+        later request is still generating.
 
         Suppose that the job's last delivery has the number 10. A later request's delivery 11 proves nothing, because it
         may come from the same step. Once that request has a second delivery, such as 14, it has run a step without the

@@ -235,6 +235,7 @@ class VllmEngine(Engine):
         assignment: AssignmentId,
         request: GenerationRequest,
         *,
+        fingerprint: str = "",
         output_tokens: int | None = None,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
@@ -313,7 +314,7 @@ class VllmEngine(Engine):
         self, assignment: AssignmentId, request: GenerationRequest, output_tokens: int, shared_tokens: int
     ) -> Job:
         layout = self._info.layout
-        root_hash = root(self._info.model.fingerprint, request.tenant_salt, layout.chunking)
+        root_hash = root(self._info.model.fingerprint, request.prefix_salt, layout.chunking)
         hashes = chunk_hashes(root_hash, request.tokens, layout.chunking)
         secret = self._secrets_after_purge.get(tenancy.owner(request.tenant_salt), self._key_secret)
         return Job(
@@ -451,6 +452,9 @@ class VllmEngine(Engine):
                 yield self._on_started(self._jobs_by_id[event.job], event.cached_tokens, event.shared_tokens)
             case protocol.Ended():
                 job = self._jobs_by_id[event.job]
+                if not event.error and not event.cancelled:
+                    # With async scheduling, the host may report a job's last page one step after its last token.
+                    yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
                 result = JobEnded(
                     job.assignment, event.finish_reason, event.error, cancelled=event.cancelled, invalid=event.invalid
                 )

@@ -11,6 +11,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from segue.image_rules import TextOnly
@@ -31,7 +32,7 @@ from segue_worker.engines.vllm.identity import identify
 from segue_worker.engines.vllm.images import ImageFetcher
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
-from segue_worker.models.content import weights_hash
+from segue_worker.models.content import unused_weights, weights_hash
 from segue_worker.models.source import ModelFolder
 from segue_worker.models.startup import fetch_metadata, fetch_weights, hash_weights
 from segue_worker.settings import WorkerSettings, default_host_memory_bytes
@@ -161,8 +162,11 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
         if model.needs_download:
             await _check_config(settings, model.path, process)
         folder = await fetch_weights(model)
+        start = replace(_start_message(settings, folder), hidden_files=unused_weights(folder))
+        if start.hidden_files:
+            log.info("vLLM gets only the model's own shards", hidden_files=",".join(start.hidden_files))
         with startup_phase("start vLLM"):
-            weights, _ = await asyncio.gather(hash_weights(folder), process.start(_start_message(settings, folder)))
+            weights, _ = await asyncio.gather(hash_weights(folder), process.start(start))
         info = await asyncio.to_thread(_describe, settings, folder, process.ready, weights)
         return info, process
     except BaseException:

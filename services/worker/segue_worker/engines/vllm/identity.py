@@ -12,7 +12,7 @@ from pathlib import Path
 from segue.continuation.fingerprint import NumericVariant, fingerprint
 from segue.continuation.layout import Layout
 from segue_worker.engines.vllm.host.protocol import ModelDescription
-from segue_worker.models.content import weights_identity
+from segue_worker.models.content import draft_weights_identity, weights_identity
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ def identify(folder: Path, model: ModelDescription, weights: str = "") -> ModelI
     weights = weights or weights_identity(folder)
     architecture = dict(model.architecture)
     if model.draft_folder:
-        architecture["draft_weights"] = weights_identity(Path(model.draft_folder))
+        architecture["draft_weights"] = draft_weights_identity(Path(model.draft_folder))
     return ModelIdentity(
         weights, model.layout, model.variant, fingerprint(weights, architecture, model.layout, model.variant)
     )

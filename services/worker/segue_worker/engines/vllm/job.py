@@ -201,4 +201,5 @@ class Job:
             output_tokens=self.output_tokens,
             pinned_tokens=self.computed,
             overtakes=request.overtakes(len(request.tokens) - self.computed, step_tokens),
+            owner=self.owner,
         )

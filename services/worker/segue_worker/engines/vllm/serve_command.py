@@ -11,9 +11,10 @@ settings or are ignored. The engine's flags stay in `vllm_args`, for vLLM's own 
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 from typing import Any, get_args
@@ -27,19 +28,21 @@ from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
 
-# Segue's call format for each of vLLM's parsers. With None, the parser reads several, and the chat template decides.
-_CALL_FORMATS: Mapping[str, str | None] = {
-    **{name: name for name in get_args(ToolCallParser)},
-    **dict.fromkeys(("glm45", "mistral", "qwen3_xml")),
+# Segue's call format for each of vLLM's parsers. For any other parser, the ingress detects the format from the chat
+# template, and warns if it finds none. vLLM's `glm45` is left out, because it reads two of Segue's formats.
+_CALL_FORMATS: Mapping[str, str] = {
+    **{name: name for name in get_args(ToolCallParser) if name != "glm45"},
     "llama4_json": "llama3_json",
     "openai": "harmony",
     "qwen3_json": "hermes",
 }
 # The ingress finds the markup of these reasoning parsers by the call format or the chat template.
 _REASONING_PARSERS = (
-    *("deepseek_r1", "deepseek_v3", "deepseek_v4", "deepseek_v41", "gemma4", "glm45", "glm47", "kimi_k2", "mimo"),
-    *("minimax_m2", "mistral", "nano_v3", "nemotron_v3", "openai_gptoss", "qwen3"),
+    *("deepseek_r1", "deepseek_v3", "deepseek_v4", "deepseek_v41", "gemma4", "glm45", "glm47", "inkling"),
+    *("kimi_k2", "ling3", "mimo", "minimax_m2", "mistral", "muse", "muse_glimmer", "musespark", "nano_v3"),
+    *("nemotron_v3", "openai_gptoss", "poolside_v1", "qwen3", "qwen4", "step3p5", "step5"),
 )
+_JSON_FLAGS = ("--default-chat-template-kwargs", "--override-generation-config")
 # Flags that restrict access, such as --api-key, are not among these. Ignoring one would leave the API open.
 _IGNORED: Mapping[str, tuple[str, ...]] = {
     "Segue always caches prefixes": ("--no-enable-prefix-caching",),
@@ -69,7 +72,7 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
     adopted = _model_of(command, settings)
     flag_of_setting: dict[str, Sequence[str]] = {}  # For error messages.
     engine_flags: list[str] = []
-    for flag in _split_flags(words[len(command) :]):
+    for flag in _join_dotted_flags(_split_flags(words[len(command) :])):
         changes = _translate(flag, settings)
         if changes is None:  # The flag is for vLLM's engine.
             engine_flags += flag
@@ -112,8 +115,33 @@ def _model_of(command: Sequence[str], settings: WorkerSettings) -> dict[str, Any
 
 def _split_flags(words: Sequence[str]) -> Iterator[Sequence[str]]:
     """Yield each flag together with its values."""
-    starts = [index for index, word in enumerate(words) if word.startswith("-")]
+    starts = [index for index, word in enumerate(words) if re.match(r"-[^\d.]", word)]  # -1 is a value.
     return (words[start:end] for start, end in zip(starts, [*starts[1:], len(words)], strict=False))
+
+
+def _join_dotted_flags(flags: Iterable[Sequence[str]]) -> Iterator[Sequence[str]]:
+    """Rewrite `--flag.a 1 --flag.b=x` as `--flag '{"a": 1, "b": "x"}'`, for the flags that become worker settings.
+
+    The joined flags come last. As in vLLM, they thus replace a JSON object that the same flag has elsewhere.
+    """
+    objects: dict[str, dict[str, Any]] = {}
+    for flag in flags:
+        path, equals, attached = flag[0].partition("=")
+        name, _, key = path.partition(".")
+        name = name.replace("_", "-")
+        if not key or name not in _JSON_FLAGS:
+            yield flag
+            continue
+        values = [attached, *flag[1:]] if equals else flag[1:]
+        if len(values) != 1 or not key.isidentifier():
+            raise StartError(f"--vllm-args has {shlex.join(flag)}", remedy=f"give {name} one JSON object instead")
+        try:
+            value = json.loads(values[0])
+        except ValueError:
+            value = values[0]
+        objects.setdefault(name, {})[key] = value
+    for name, content in objects.items():
+        yield name, json.dumps(content)
 
 
 def _translate(flag: Sequence[str], settings: WorkerSettings) -> dict[str, Any] | None:
@@ -132,23 +160,20 @@ def _translate(flag: Sequence[str], settings: WorkerSettings) -> dict[str, Any] 
             return {}
     match name, *values:
         case "--tool-call-parser", parser:
-            if parser not in _CALL_FORMATS and not settings.tool_call_parser:
-                _warn(flag, "Segue lacks this format and uses its generic tool prompt; remove the flag to detect one")
-            call_format = _CALL_FORMATS.get(parser, "generic")
-            return {"tool_call_parser": call_format} if call_format else {}
+            return {"tool_call_parser": _CALL_FORMATS[parser]} if parser in _CALL_FORMATS else {}
         case "--reasoning-parser", parser:
             if parser not in _REASONING_PARSERS:
                 _warn(flag, "Segue lacks this parser, so reasoning that is not in <think> tags stays in the content")
             return {}
         case ["--enable-auto-tool-choice"]:
             return {}
-        case "--chat-template" | "--default-chat-template-kwargs", value:
+        case "--chat-template" | "--default-chat-template-kwargs" | "--override-generation-config", value:
             return {name.removeprefix("--").replace("-", "_"): value}
         case "--served-model-name", first, *_:
             aliases = (alias for alias in values if alias != (settings.served_model_name or first))
             return {"served_model_name": first, "aliases": (*settings.aliases, *aliases)}
         case "--generation-config", "vllm":
-            _warn(flag, "the ingress applies the sampling defaults in the model's generation_config.json")
+            _warn(flag, "the model's sampling defaults apply, unless --override-generation-config sets them to null")
             return {}
         case ["--trust-remote-code"]:  # The flag stays: only vLLM's parser knows all its spellings.
             _warn(flag, "Segue runs a model's code only from a local folder, and only if vLLM cannot do without it")

@@ -73,7 +73,7 @@ class PromptTracker:
     def _prompt_chunks(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> PromptChunks:
         """Complete the hashes of a request's full chunks with those of the chain's root and tail."""
         chunking = self._layout.chunking
-        root_hash = root(fingerprint, request.tenant_salt, chunking)
+        root_hash = root(fingerprint, request.prefix_salt, chunking)
         hashes = list(chunk_hashes)
 
         tail_parent = hashes[-1] if hashes else root_hash

@@ -145,9 +145,8 @@ class Conversations:
 
     def start_turn(self, assignment: AssignmentId, request: GenerationRequest, hashes: Sequence[str]) -> None:
         """Follow a request that has started. `hashes` are those of its input's full chunks."""
-        salt = request.tenant_salt
-        root_hash = root(self._fingerprint, salt, self._layout.chunking)
-        conversation = Conversation(request, tenancy.owner(salt), root_hash, list(hashes))
+        root_hash = root(self._fingerprint, request.prefix_salt, self._layout.chunking)
+        conversation = Conversation(request, tenancy.owner(request.tenant_salt), root_hash, list(hashes))
 
         continued = (each for each in self._eligible() if each.is_continued_by(conversation, self._chunk_tokens))
         earlier = max(continued, key=lambda each: each.request.output_start, default=None)

@@ -9,6 +9,7 @@ from unittest.mock import Mock, patch
 import httpx2
 import pytest
 
+from segue.continuation.tenancy import cache_salt_digest
 from segue.contracts.v1.common_pb2 import FinishReason
 from segue_ingress.responses.background import holder, transcript
 from tests.services.ingress.inference.test_demand import Demand, demand
@@ -53,6 +54,21 @@ async def test_tokens_that_were_not_stored_are_never_seen_and_may_change(cluster
     assert stream.events + rest == await second.events(stream.id)
     assert text_of(rest[-1]["response"]) == "help me"
     assert second.harness.metric("background_claims_total") == 1
+
+
+async def test_a_takeover_keeps_the_cache_salt_and_stores_only_its_digest(cluster: Cluster) -> None:
+    first = await cluster.add_ingress()
+    stream, call = await first.start_stalled("hel", cache_salt="the secret of alice")
+    tenant_salt = call.submit.request.tenant_salt
+    digest = cache_salt_digest(tenant_salt, "the secret of alice")
+    stored = b"".join(each.body for each in cluster.catalog.bucket.objects.values())
+    assert digest.encode() in stored and tenant_salt.encode() not in stored and b"the secret of" not in stored
+
+    second = await cluster.add_ingress()
+    await drain(first, stream)
+    assert "the secret of" not in str(await second.result(stream.id))
+    (resumed,) = second.harness.router.calls
+    assert call.submit.request.cache_salt == resumed.submit.request.cache_salt == digest
 
 
 async def test_a_takeover_ends_a_response_whose_tenant_has_a_new_salt(cluster: Cluster) -> None:

@@ -78,6 +78,7 @@ class ScriptedServer:
     follows_grammars: bool = True
     draws_by_position: bool = True
     takes_logit_bias: bool = True
+    adapters: dict[str, str] = field(default_factory=dict)  # Their paths by name.
     ranks: int = 1
     version: str = "0.36.0"
     calls: asyncio.Queue[Call] = field(default_factory=asyncio.Queue)
@@ -115,8 +116,9 @@ class ScriptedServer:
     def _route(self, path: str, headers: dict[str, str], call: Call) -> None:
         if "x-data-parallel-rank" in headers:
             call.rank = int(headers["x-data-parallel-rank"])
+        adapters = [{"id": name, "root": root, "parent": "served"} for name, root in self.adapters.items()]
         pages = {
-            "/v1/models": {"data": [{"id": "served", "root": self.root, "max_model_len": 200_000}]},
+            "/v1/models": {"data": [{"id": "served", "root": self.root, "max_model_len": 200_000}, *adapters]},
             "/version": {"version": self.version},
             "/metrics": 'vllm:cache_config_info{enable_prefix_caching="True",kv_cache_size_tokens="1024"} 1.0',
         }
@@ -129,12 +131,7 @@ class ScriptedServer:
         elif path != "/v1/completions":
             call.respond(404, "")
         elif call.rank is not None and call.rank >= self.ranks:
-            message = f"data_parallel_rank {call.rank} is out of range [0, {self.ranks})."
-            error = {"error": {"message": message, "code": 400}}
-            if call.body.get("stream"):
-                call.event(error)
-            else:
-                call.respond(400, error)
+            self.refuse_rank(call)
         elif "logit_bias" in call.body and not self.takes_logit_bias:
             call.respond(400, {"error": {"message": "logit_bias is not supported with speculative decoding"}})
         elif self.automatic:
@@ -143,6 +140,14 @@ class ScriptedServer:
             call.finish(*self._answer(call.body, len(ids)), prompt_token_ids=ids)
         else:
             self.calls.put_nowait(call)
+
+    def refuse_rank(self, call: Call) -> None:
+        message = f"data_parallel_rank {call.rank} is out of range [0, {self.ranks})."
+        error = {"error": {"message": message, "code": 400}}
+        if call.body.get("stream"):
+            call.event(error)
+        else:
+            call.respond(400, error)
 
     def _answer(self, body: dict[str, Any], position: int) -> Sequence[int]:
         if "structured_outputs" in body and self.follows_grammars:

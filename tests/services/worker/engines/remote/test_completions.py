@@ -51,6 +51,7 @@ def test_each_tenant_has_a_salt_that_reveals_nothing() -> None:
     assert REQUEST.tenant not in text and REQUEST.tenant_salt not in text
     assert body_of(request_id="next")["cache_salt"] == body_of()["cache_salt"]
     assert body_of(tenant_salt="cd" * 32)["cache_salt"] != body_of()["cache_salt"]
+    assert len({body_of(cache_salt=salt)["cache_salt"] for salt in ("", "01" * 32, "02" * 32)}) == 3
 
 
 def test_values_stay_within_the_apis_ranges() -> None:
@@ -115,7 +116,7 @@ def test_an_echo_supplies_the_prompts_logprobs_with_their_own_number_of_alternat
         "top_logprobs": [None, {"token_id:6": -3.0} | best, {"token_id:7": None} | best, {"token_id:8": -4.0} | best],
     }
     event = {"choices": [{"token_ids": None, "logprobs": table}]}
-    result = read_event(event, replace(REQUEST, sampling=sampling), VOCAB, may_echo_prompt=True)
+    result = read_event(event, replace(REQUEST, sampling=sampling), VOCAB)
     assert result.tokens == (8,) and result.logprobs == (TokenLogprobs(-4.0, (20, 21), (-0.5, -1.0)),)
     assert result.prompt_logprobs == PromptLogprobs((-3.0, MIN_LOGPROB), (20, 20), (-0.5, -0.5))
 
@@ -129,7 +130,7 @@ def test_a_token_id_outside_the_vocabulary_is_the_servers_error(place: str, toke
         table = {"token_logprobs": [None, -1.0, -1.0, -1.0], "top_logprobs": [None, *top]}
         table["tokens"] = [f"token_id:{token}" for token in (5, 6, 7, ids["output"])]
         request = replace(REQUEST, sampling=Sampling(logprobs=2, prompt_logprobs=2))
-        read_event({"choices": [{"logprobs": table}]}, request, VOCAB, may_echo_prompt=True)
+        read_event({"choices": [{"logprobs": table}]}, request, VOCAB)
 
     read(VOCAB - 1)
     with pytest.raises(ServerError, match="outside the vocabulary of 100"):

@@ -71,7 +71,7 @@ async def test_a_broken_stream_fails_only_its_job(driver: Driver, server: Script
         "ended early": lambda call: call.writer.close(),
         "finish reason 'abort'": lambda call: call.finish(reason="abort"),
         "status 500": lambda call: call.event({"error": {"code": 500, "message": "secret"}}),
-        "not in vLLM's format": lambda call: call.event("<html>"),
+        "unexpected format": lambda call: call.event("<html>"),
         "outside the vocabulary of 640": lambda call: call.tokens(640),
         "more tokens than": lambda call: call.tokens(1, 2, 3, 4),
     }
@@ -134,12 +134,14 @@ async def test_a_purge_changes_the_cache_salt_of_one_tenant_and_forgets_its_pref
     other_salt = await generate(tenant_salt="ee" * 32)
     others = driver.engine.residency_since(None).added
     old_salt = await generate()
+    old_user_salt = await generate(cache_salt="01" * 32)
     running, call = await start(driver, server, 600)
     assert list(driver.engine.purge(owner(SALT))) == [running.assignment]
     call.finish(7, 8, 9, 10)
     assert len((await driver.finish(running)).tokens) == 4
     assert driver.engine.residency_since(None).added == others
     assert old_salt != await generate() == await generate()
+    assert old_salt != old_user_salt != await generate(cache_salt="01" * 32)
     assert await generate(tenant_salt="ee" * 32) == other_salt
 
 
@@ -147,6 +149,7 @@ async def test_a_purge_changes_the_cache_salt_of_one_tenant_and_forgets_its_pref
     ("fields", "problem"),
     [
         ({"sampling": Sampling(min_tokens=1), "stop_token_ids": tuple(range(128))}, "128 stop tokens"),
+        ({"stop_token_ids": tuple(range(129))}, "129 stop tokens"),
         ({"sampling": Sampling(logit_bias=((7, 1.0),) * 1_025)}, "1025 entries"),
     ],
 )

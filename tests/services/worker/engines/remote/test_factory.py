@@ -62,9 +62,9 @@ async def test_another_model_or_tokenizer_is_refused(server: ScriptedServer, fol
 
 
 async def test_a_missing_server_and_another_kind_of_server_are_explained(server: ScriptedServer) -> None:
-    with pytest.raises(StartError, match=r"127\.0\.0\.1:9: no answer.*start `vllm serve`"):
+    with pytest.raises(StartError, match=r"127\.0\.0\.1:9: no answer.*start vLLM or SGLang"):
         await describe("http://127.0.0.1:9", startup_wait_s=0.01)
-    with pytest.raises(StartError, match=r"does not answer as vLLM does \(status 404\)"):
+    with pytest.raises(StartError, match=r"does not answer as vLLM or SGLang does \(status 404\)"):
         await describe(server.url + "/other")
 
 

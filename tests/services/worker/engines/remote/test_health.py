@@ -127,7 +127,7 @@ async def test_a_server_that_sends_tokens_is_not_down_although_checks_and_stream
     run, call = await start(driver, server, max_new_tokens=100_000)
     _, failing = await in_prefill(driver, server)
 
-    async def time_out(_connection: object) -> None:
+    async def time_out(*_arguments: object) -> None:
         tokens = len(run.tokens)
         call.tokens(7)
         await until(lambda: len(run.tokens) > tokens)

@@ -152,10 +152,12 @@ def test_routers_learn_of_every_long_conversation_on_a_large_server() -> None:
     ranks = 32
     chunks_per_conversation = 400
     conversations_per_rank = 10
-    prefixes = RecentPrefixes("model", 256, chunks_per_conversation * conversations_per_rank, ranks)
+    prefixes = RecentPrefixes(256, chunks_per_conversation * conversations_per_rank, ranks)
     for number in range(ranks * conversations_per_rank):
         ends = range(256, 256 * chunks_per_conversation + 1, 256)
-        prefixes.add(number % ranks, "owner", [SimpleNamespace(hash=f"{number} {end}", end=end) for end in ends])
+        prefixes.add(
+            number % ranks, "model", "owner", [SimpleNamespace(hash=f"{number} {end}", end=end) for end in ends]
+        )
     advertised = prefixes.advertised.changes_since(None).added
     assert (
         len({prefix.hash.split()[0] for prefix in advertised if prefix.end > 100_000}) == ranks * conversations_per_rank

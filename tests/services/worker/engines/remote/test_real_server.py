@@ -1,10 +1,17 @@
-"""On a stock `vllm serve`, a resumed answer follows its grammar, and no sampling parameters end the engine."""
+"""On a stock `vllm serve`, a resumed answer follows its grammar, and no sampling parameters end the engine.
+
+The Rust front end also has the ranks, cache hits, aborts and failures that the engine expects of the Python one.
+"""
 
 from __future__ import annotations
 
 import json
+import os
 import random
-from contextlib import aclosing
+import shlex
+import signal
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -12,16 +19,27 @@ import pytest
 from tokenizers import Tokenizer
 
 from segue.protocol.messages import FinishReason, Sampling
+from segue.supervision import handle_crashes
+from segue_cli.embedded.polling import poll
 from segue_worker.engines.base import JobEnded, TokensGenerated
 from segue_worker.engines.remote import answer, completions, engine
 from segue_worker.engines.remote.factory import load_remote_engine
+from segue_worker.engines.remote.kinds.vllm import Vllm
 from segue_worker.engines.remote.probes import Prober
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import Driver, Run, prompt
 from tests.support import polling
-from tests.support.engines import VLLM_032_V1, VLLM_036, VLLM_BUILDS, VllmBuild, distinct
+from tests.support.engines import (
+    VLLM_032_V1,
+    VLLM_036,
+    VLLM_036_RUST,
+    VLLM_BLOCK_SIZE,
+    VLLM_BUILDS,
+    VllmBuild,
+    distinct,
+)
 from tests.support.random_models import write_model_with_vocabulary, write_random_model
-from tests.support.vllm_server import vllm_servers
+from tests.support.vllm_server import VllmServer, vllm_servers
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
@@ -39,7 +57,11 @@ def logprobs(run: Run) -> list[float]:
     return [entry.logprob for event in run.events_of(TokensGenerated) for entry in event.logprobs]
 
 
-@pytest.mark.parametrize("build", distinct(VLLM_032_V1, VLLM_036), ids=str)
+def grammar_arguments(build: VllmBuild) -> list[str]:
+    return shlex.split(Vllm.grammar_flag) if build.rust_front_end else []
+
+
+@pytest.mark.parametrize("build", distinct(VLLM_032_V1, VLLM_036, VLLM_036_RUST), ids=str)
 async def test_redraws_repeat_the_servers_own_constrained_answer(
     build: VllmBuild, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -51,7 +73,7 @@ async def test_redraws_repeat_the_servers_own_constrained_answer(
     draws = {"temperature": 1.0, "seed": 7} if build.runner == "v2" else {}
     sampling = Sampling(grammar=json.dumps({"grammars": CALLS}), logit_bias=((OPEN, 8.0),), logprobs=1, **draws)
     fields = {"sampling": sampling, "stop_token_ids": (1,), "output_start": 20}
-    async with vllm_servers(build, folder, 1, sink=print) as (server,):
+    async with vllm_servers(build, folder, 1, *grammar_arguments(build), sink=print) as (server,):
         settings = WorkerSettings(engine="remote", engine_url=server.url, engine_timeout_s=900)
         async with aclosing(await load_remote_engine(settings)) as remote:
             driver = Driver(remote)
@@ -127,18 +149,17 @@ BEYOND_LIMITS = [
     {"prompt_logprobs": 22},
     {"logit_bias": bias(1_025, 1.0)},
     {"logit_bias": ((VOCABULARY, 1.0),)},
-    *({"min_tokens": 1, "stop_token_ids": stops(count)} for count in (97, 127, 128, 129)),
+    *({"min_tokens": least, "stop_token_ids": stops(count)} for least in (0, 1) for count in (97, 127, 128, 129)),
 ]
 
 
-@pytest.mark.parametrize("build", VLLM_BUILDS, ids=str)
+@pytest.mark.parametrize("build", [*VLLM_BUILDS, VLLM_036_RUST], ids=str)
 async def test_sampling_parameters_at_and_around_their_limits_leave_the_server_alive(
     build: VllmBuild, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(polling, "TIMEOUT_S", 900.0)
     rng = random.Random(0)
     alone = [{name: value} for name, values in AT_LIMITS.items() for value in values]
-    alone.append({"stop_token_ids": stops(128)})
     combined = [
         {name: rng.choice(values) for name, values in AT_LIMITS.items() if rng.random() < share}
         for share in (0.3, 0.6, 1.0) * 20
@@ -150,15 +171,101 @@ async def test_sampling_parameters_at_and_around_their_limits_leave_the_server_a
         job = {"sampling": Sampling(**fields), "stop_token_ids": stop_token_ids, "output_start": 4}
         return (await driver.generate(prompt(4) + earlier_output, max_new_tokens=2, **job)).events[-1]
 
-    async with vllm_servers(build, write_model_with_vocabulary(tmp_path, VOCABULARY), 1, sink=print) as (server,):
+    folder = write_model_with_vocabulary(tmp_path, VOCABULARY)
+    async with vllm_servers(build, folder, 1, *grammar_arguments(build), sink=print) as (server,):
         settings = WorkerSettings(engine="remote", engine_url=server.url, engine_timeout_s=900)
         async with aclosing(await load_remote_engine(settings)) as remote:
             driver = Driver(remote)
             for case in BEYOND_LIMITS:
                 assert (await run(case)).invalid, case
-            assert (await run({"stop_token_ids": stops(129)})).invalid == (build.version == "0.36")
             for case in alone + combined:
                 assert (await run(case)).error == "", case
             for case in combined:
                 assert (await run(case, earlier_output=(10,))).error == "", case
         assert driver.running_at_failure is None
+
+
+ENDLESS = 4_000
+"""An answer of this many tokens outlasts a test."""
+
+
+@asynccontextmanager
+async def rust_front_end(folder: Path, *arguments: str) -> AsyncIterator[tuple[VllmServer, Driver]]:
+    async with vllm_servers(VLLM_036_RUST, write_random_model(folder), 1, *arguments, sink=print) as (server,):
+        settings = WorkerSettings(engine="remote", engine_url=server.url, engine_timeout_s=900)
+        async with aclosing(await load_remote_engine(settings)) as remote:
+            driver = Driver(remote)
+            await remote.warm_up()
+            yield server, driver
+
+
+async def start_endless_answer(driver: Driver, seed: int) -> Run:
+    run = driver.submit(driver.reserve(prompt(20, seed), ENDLESS))
+    await polling.until(lambda: run.tokens)
+    return run
+
+
+async def test_the_rust_front_end_keeps_ranks_and_tenants_apart_and_aborts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(polling, "TIMEOUT_S", 900.0)
+    ranks = (0, 1)
+    length = 600
+    cached = length // VLLM_BLOCK_SIZE * VLLM_BLOCK_SIZE
+    async with rust_front_end(tmp_path, "--data-parallel-size=2", "--enable-prompt-tokens-details") as (server, driver):
+
+        async def rank_and_hits(seed: int, **fields: object) -> tuple[int, int]:
+            before = [await server.requests(rank) for rank in ranks]
+            run = await driver.generate(prompt(length, seed), 1, **fields)
+            async for _ in poll("the server has counted the request"):
+                used = [rank for rank in ranks if await server.requests(rank) > before[rank]]
+                if used:
+                    break
+            return *used, run.events[-1].cached_tokens
+
+        first_turns = {seed: await rank_and_hits(seed) for seed in range(4)}
+        assert set(first_turns.values()) == {(0, 0), (1, 0)}
+        for seed in sorted(first_turns, key=first_turns.get):  # This order keeps a round robin from passing.
+            assert await rank_and_hits(seed) == (first_turns[seed][0], cached)
+        strangers = [await rank_and_hits(0, tenant_salt=digit * 64) for digit in "1234"]
+        assert set(strangers) == {(0, 0), (1, 0)}  # They reach the prompt's rank too, and find nothing there.
+
+        stopped = await driver.generate(prompt(20), sampling=Sampling(logit_bias=((9, 100.0),)), stop_token_ids=(9,))
+        assert stopped.tokens == (9,) and stopped.events[-1].finish_reason is FinishReason.STOP
+        past_eos = await driver.generate(prompt(20), 2, sampling=Sampling(logit_bias=((1, 100.0),)))
+        assert past_eos.tokens == (1, 1)
+
+        constrained = {"sampling": Sampling(grammar="start: <[10]>"), "stop_token_ids": (1,), "non_preemptible": True}
+        refused = (await driver.generate(prompt(20), **constrained)).events[-1]
+        assert refused.invalid and Vllm.grammar_flag in refused.error
+
+        generated = await server.metric("generation_tokens_total")
+        endless = await start_endless_answer(driver, seed=5)
+        async for _ in poll("the server counts the request as running"):
+            if await server.metric("num_requests_running"):
+                break
+        driver.engine.cancel(endless.assignment)
+        async for _ in poll("the server has aborted the request"):
+            if not await server.metric("num_requests_running"):
+                break
+        assert await server.metric("generation_tokens_total") - generated < ENDLESS / 2
+
+
+@pytest.mark.parametrize("fault", ["SIGTERM", "kill -9", "engine crash"])
+async def test_behind_the_rust_front_end_only_an_engines_crash_blames_a_prompt(
+    fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(polling, "TIMEOUT_S", 900.0)
+    exits = []
+    with handle_crashes(lambda _, error: exits.append(error)):
+        async with rust_front_end(tmp_path, "--shutdown-timeout=5") as (server, driver):
+            run = await start_endless_answer(driver, seed=0)
+            if fault == "SIGTERM":  # Kubernetes sends this only to the main process.
+                os.kill(server.child.pid, signal.SIGTERM)
+            elif fault == "kill -9":
+                server.child.kill()
+            else:
+                (core,) = (each for each in server.processes() if "EngineCore" in (each / "cmdline").read_text())
+                os.kill(int(core.name), signal.SIGKILL)
+            await polling.until(lambda: exits)
+            assert driver.running_at_failure == ([run.assignment] if fault == "engine crash" else None)

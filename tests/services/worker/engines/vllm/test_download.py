@@ -78,4 +78,8 @@ async def test_the_local_cluster_refuses_a_model_that_needs_its_code_before_the_
 async def test_a_pasted_recipe_starts_and_the_check_leaves_the_fingerprint_alone(hub: Hub) -> None:
     checked, log = await load(hub, RECIPE)
     assert checked and "model.safetensors" in hub.requested and "own.py" not in hub.requested, log
-    assert (await load(hub, ""))[0] == checked
+
+    # vLLM would prefer this file to the model's own, and fail to read it.
+    (hub.root / "segue" / MODEL.replace("/", "--") / "consolidated.safetensors").write_bytes(b"a Git LFS pointer")
+    fingerprint, log = await load(hub, "")
+    assert fingerprint == checked, log

@@ -166,6 +166,16 @@ async def test_another_tenants_chunks_are_not_restored() -> None:
         assert not run.reservation.chunks_to_restore
 
 
+async def test_cache_salts_have_their_own_page_keys_but_count_as_one_tenant_in_the_host() -> None:
+    async with scripted() as (driver, host):
+        submits = []
+        for salt in ("01" * 32, "02" * 32):
+            driver.submit(driver.reserve(prompt(PAGE + 1), cache_salt=salt))
+            submits.append(await host.take(protocol.Submit))
+        first, second = submits
+        assert first.root != second.root and first.owner == second.owner != ""
+
+
 async def test_another_tenants_pages_are_not_reused() -> None:
     async with scripted() as (driver, host):
         tokens = prompt(2 * PAGE + 1)

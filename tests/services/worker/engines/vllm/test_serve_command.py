@@ -44,14 +44,24 @@ def test_a_whole_command_becomes_settings_and_engine_arguments(caplog: pytest.Lo
         ("qwen3_xml", None),
         ("mimo", "mimo"),
         ("glm45", None),
-        ("hy_v3", "generic"),
+        ("muse", "muse"),
+        ("poolside_v1", None),
+        ("hy_v3", None),
     ],
 )
 def test_a_tool_call_parser_selects_a_call_format(
     parser: str, call_format: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert paste(f"--tool-call-parser {parser}").tool_call_parser == call_format
-    assert ("Segue lacks this format" in str(warnings(caplog))) == (call_format == "generic")
+    assert not warnings(caplog)  # Only the ingress knows whether the template has a known format.
+
+
+@pytest.mark.parametrize("parser", ["poolside_v1", "ling3", "step3p5", "qwen4", "inkling", "muse_glimmer"])
+def test_a_reasoning_parser_whose_markup_the_ingress_finds_is_dropped_silently(
+    parser: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert paste(f"--reasoning-parser {parser}").vllm_args == ""
+    assert not warnings(caplog)
 
 
 @pytest.mark.parametrize(
@@ -69,6 +79,27 @@ def test_an_ignored_flag_is_named_in_a_warning(flag: str, caplog: pytest.LogCapt
     assert paste(f"--seed 1 {flag} --enforce-eager").vllm_args == "--seed 1 --enforce-eager"
     (warning,) = warnings(caplog)
     assert warning.startswith(f"{flag}: ")
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        """--override-generation-config '{"temperature": 0.5, "top_k": -1}' --seed 1""",
+        "--override-generation-config.temperature=0.5 --seed 1 --override_generation_config.top_k -1",
+    ],
+)
+def test_sampling_defaults_become_a_setting(flags: str) -> None:
+    settings = paste(flags)
+    assert settings.override_generation_config == '{"temperature": 0.5, "top_k": -1}'
+    assert settings.vllm_args == "--seed 1"
+
+
+def test_only_the_dotted_flags_of_worker_settings_are_joined() -> None:
+    settings = paste("--default-chat-template-kwargs.reasoning_effort low --hf-overrides.a 1")
+    assert settings.default_chat_template_kwargs == '{"reasoning_effort": "low"}'
+    assert settings.vllm_args == "--hf-overrides.a 1"
+    with pytest.raises(StartError, match=r"has --override-generation-config\.top_k"):
+        paste("--override-generation-config.top_k --seed 1")
 
 
 def test_the_host_decides_on_remote_code_and_on_flags_that_restrict_access(caplog: pytest.LogCaptureFixture) -> None:

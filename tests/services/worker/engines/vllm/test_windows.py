@@ -224,3 +224,17 @@ async def test_of_a_window_shorter_than_a_chunk_only_its_pages_are_stored(hybrid
     ranges = await hybrid.turn(prompt(900))
     assert states(ranges) == [768]
     assert await hybrid.capture(ranges[-1]) == {hybrid.full: 8, hybrid.state: 4}  # 100 tokens take four pages.
+
+
+async def test_a_chunk_that_is_reported_after_the_last_token_is_stored_with_its_window() -> None:
+    async with scripted(make_ready((None, STATE_WINDOW), blocks=1_000, page=PAGE)) as (driver, host):
+        tokens = prompt(PAGE - 1)
+        run = driver.submit(driver.reserve(tokens, max_new_tokens=2))
+        submit = await host.take(protocol.Submit)
+        job = submit.job
+        await host.report(protocol.Started(job, 0, 0), protocol.Prefilled(job, end=len(tokens), num_tokens=len(tokens)))
+        await host.report(sampled(job, 7, 7))
+        keys = protocol.page_keys(submit.root, [*tokens, 7], PAGE)
+        await host.report(protocol.Ended(job, FinishReason.LENGTH), protocol.Released(job), cached=keys)
+        await driver.finish(run)
+    assert [(part.end, part.with_window) for part in run.ranges][-1:] == [(PAGE, True)]

@@ -13,6 +13,7 @@ on an x86-64 CPU), or "auto" for float16 where that is possible and loses nothin
 from __future__ import annotations
 
 import json
+import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -32,7 +33,8 @@ from segue_worker.engines.native.model.descriptor import Descriptor, describe, t
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.native.model.identity import ModelIdentity, identify
 from segue_worker.engines.native.model.linear import check_quantization, pack_linear_layers, suits_float16
-from segue_worker.models.content import weights_identity
+from segue_worker.models.content import unused_weights, weights_identity
+from segue_worker.models.links import without_files
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -171,7 +173,8 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: 
     tensors_hash = weights_identity(folder)
     target = resolve_device(device)
 
-    model = _read_weights(folder, DTYPES[numerics.dtype])
+    with tempfile.TemporaryDirectory() as scratch:
+        model = _read_weights(without_files(folder, unused_weights(folder), Path(scratch)), DTYPES[numerics.dtype])
     nn.Module.to(model, target)  # This moves the weights in place.
     model.requires_grad_(requires_grad=False)
     model.train(mode=False)
@@ -224,6 +227,7 @@ def _read_weights(folder: Path, dtype: torch.dtype) -> Any:
             dtype=dtype,
             attn_implementation=ATTENTION,
             local_files_only=True,
+            use_safetensors=True,  # Weights in other formats are not hashed.
             output_loading_info=True,
         )
     except (OSError, ValueError, KeyError, RuntimeError) as error:

@@ -46,7 +46,7 @@ _REFUSED: Mapping[str, tuple[str, ...]] = {
         "aux_output_config",
     ),
     "only vLLM's own server can take a snapshot of its process": ("checkpoint_prepare_on_startup",),
-    "LoRA adapters are not supported": ("enable_lora",),
+    "this engine serves no LoRA adapters": ("enable_lora",),
     "a worker is one replica, so start more workers instead": ("data_parallel_size", "enable_elastic_ep"),
     "a model can be split only with --tensor-parallel-size, on one machine": (
         "pipeline_parallel_size",
@@ -59,8 +59,9 @@ REFUSED_NAMES = tuple(name for names in _REFUSED.values() for name in names)
 # These make another model of the same files. Others, such as the dtype or the parallelism, change only its rounding.
 _MODEL_OVERRIDES = ("hf_overrides", "hf_config_path", "disable_sliding_window", "model_class_overrides")
 _LOCAL_EXECUTORS = ("uni", "mp")
-# These keep only a request's tokens and a causal KV cache. `suffix` would draft from other tenants' answers.
-_SPECULATION_METHODS = ("ngram", "ngram_gpu", "mtp", "eagle", "eagle3", "draft_model")
+# These keep only a request's tokens and a causal KV cache. DFlash and DSpark attend in both directions, but only among
+# positions that the model has yet to compute, and then overwrites. `suffix` would draft from other tenants' answers.
+_SPECULATION_METHODS = ("ngram", "ngram_gpu", "mtp", "eagle", "eagle3", "dflash", "dspark", "draft_model")
 _EXACT_VERIFICATIONS = ("standard", "block")  # The others accept tokens that the model would not have chosen.
 
 

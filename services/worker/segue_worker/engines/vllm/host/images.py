@@ -58,12 +58,12 @@ class JobImages:
     Attributes:
         spans: Each image, with the positions from its first embedding to its last.
         files: By digest. They are dropped when the prefill has passed the last image.
-        tenant: The root of the job's page keys, which all jobs of a tenant share.
+        tenant: The owner id of the job's tenant.
         first: The index of the first image that is not completely in the KV cache.
         inputs: The encoder's inputs for the next images, starting at `first`.
     """
 
-    def __init__(self, spans: Sequence[ImageSpan], files: Mapping[str, bytes], position: int, tenant: bytes) -> None:
+    def __init__(self, spans: Sequence[ImageSpan], files: Mapping[str, bytes], position: int, tenant: str) -> None:
         self.spans = spans
         self.files = files
         self.tenant = tenant
@@ -124,12 +124,12 @@ class Preprocessor:
     def __init__(self, process: Callable[[PIL.Image.Image], Any]) -> None:
         self._process = process
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="images")  # A processor is not safe for more.
-        self._tenants: list[bytes] = []  # The tenants that have images, by how long they have waited, longest first.
+        self._tenants: list[str] = []  # The tenants that have images, by how long they have waited, longest first.
 
     def start_next(self, jobs: Sequence[JobImages]) -> None:
         """Start as many images as the limits allow. `jobs` has no failed job, and has the running jobs first."""
         jobs = [job for job in jobs if job.remaining]
-        by_tenant: dict[bytes, list[JobImages]] = {}
+        by_tenant: dict[str, list[JobImages]] = {}
         for job in jobs:
             by_tenant.setdefault(job.tenant, []).append(job)
         # Tenants keep their places, and new tenants join at the end.

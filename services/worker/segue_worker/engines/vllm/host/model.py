@@ -173,6 +173,11 @@ def check_model(model: ModelFacts) -> None:
             f"remove --load-format {model.load_format} from --vllm-args: "
             "the fingerprint covers only weights that come from the model's safetensors files"
         )
+    if model.load_format == "mistral" and any(model.folder.glob("model.safetensors*")):
+        raise HostStartError(
+            "remove --load-format mistral and --config-format mistral from --vllm-args: "
+            "the model also has weights in the format of transformers, and the fingerprint covers only those"
+        )
     if "quantization_config_file" in model.config:
         raise unstorable(
             "the override quantization_config_file, which the fingerprint cannot cover",
@@ -180,7 +185,7 @@ def check_model(model: ModelFacts) -> None:
         )
     if model.draft:
         check_model(model.draft)
-        # An MTP head is among the model's own weights, which may not be downloaded yet.
+        # An MTP head or DeepSeek's DSpark is among the model's own weights, which may not be downloaded yet.
         if model.draft.folder != model.folder and not any(model.draft.folder.glob("*.safetensors")):
             raise unstorable(f"a draft model without safetensors files ({model.draft.folder})", "convert its weights")
     # vLLM's own RoPE fixes its frequencies at start-up. The RoPE of transformers instead recomputes them for the

@@ -26,6 +26,7 @@ import tempfile
 import threading
 import traceback
 import warnings
+from dataclasses import replace
 from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import NoReturn
@@ -40,6 +41,7 @@ from segue_worker.engines.vllm.host.protocol import (
     HostStartError,
     StartFailed,
 )
+from segue_worker.models.links import without_files
 
 _ALTERNATIVE = "Alternatively, run `vllm serve` yourself and use --engine remote, which stores no KV cache"
 _REQUIRED_ENVIRONMENT = {
@@ -71,7 +73,8 @@ def main(socket_fd: int, memory_fd: int) -> NoReturn:
         if isinstance(start, Check):
             check_start(worker, start.start, directory)
             start = worker.receive()
-        server = Server(worker, start, memory_fd, directory)
+        folder = without_files(Path(start.model), start.hidden_files, directory)
+        server = Server(worker, replace(start, model=str(folder)), memory_fd, directory)
     except HostStartError as error:
         worker.send(StartFailed(f"{error}. {_ALTERNATIVE}"))
     except ChannelClosedError:

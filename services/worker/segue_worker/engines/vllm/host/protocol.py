@@ -118,6 +118,7 @@ class Start:
         tokenizer: The path of a file that replaces the model's tokenizer.json, or an empty string.
         pinned_bytes: About how much shared memory the ranks will page-lock. Mapping it takes some GPU memory.
         may_run_code: Whether to honour `--trust-remote-code`. That is false for a folder that Segue has downloaded.
+        hidden_files: The files in `model` that the fingerprint does not cover, and vLLM must not see.
     """
 
     model: str
@@ -125,6 +126,7 @@ class Start:
     tokenizer: str = ""
     pinned_bytes: int = 0
     may_run_code: bool = False
+    hidden_files: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,7 +257,7 @@ class Submit:
     Other pages that were pinned for it are unpinned when it starts, and vLLM frees them as it moves on.
 
     Attributes:
-        root: The parent of the first page key: a one-way hash of the tenant's salt, `KEY_BYTES` long.
+        root: The parent of the first page key: a one-way hash of the request's `prefix_salt`, `KEY_BYTES` long.
         tokens: The input: the prompt and, in a resume, the tokens that earlier attempts have generated.
         output_start: The length of the prompt within `tokens`.
         max_new_tokens: The job finishes after this many new tokens.
@@ -268,6 +270,7 @@ class Submit:
         pinned_tokens: The prefix that the worker has pinned or restored. If vLLM cannot reuse it after all, and would
             need an image that no `ImageFile` has brought, the job ends with an error that can be retried.
         overtakes: Whether it goes before other prompts (`GenerationRequest.overtakes`).
+        owner: The tenant's owner id. Tenants take turns at preprocessing images.
     """
 
     job: int
@@ -283,6 +286,7 @@ class Submit:
     output_tokens: int | None = None
     pinned_tokens: int = 0
     overtakes: bool = False
+    owner: str = ""
 
 
 @dataclass(frozen=True, slots=True)

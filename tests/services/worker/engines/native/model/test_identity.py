@@ -103,6 +103,17 @@ def test_the_weights_hash_is_cached_until_a_file_changes(folder: Path) -> None:
     assert len(weights_identity(folder)) == 64
 
 
+def test_weights_that_were_not_hashed_cannot_be_loaded(folder: Path) -> None:
+    expected = fingerprint(folder)
+    (folder / "other.safetensors").write_bytes((folder / "model.safetensors").read_bytes())
+    assert load(folder, "cpu").identity.fingerprint == expected
+
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(config | {"transformers_weights": "other.safetensors"}))
+    with pytest.raises(ModelFilesError, match=r"cannot be loaded .*other\.safetensors"):
+        load(folder, "cpu")
+
+
 def test_damaged_weights_are_reported(folder: Path) -> None:
     whole = (folder / "model.safetensors").read_bytes()
     for damaged in (whole[:-10], whole[:4], b"\xff" * 64):

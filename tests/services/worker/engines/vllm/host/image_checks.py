@@ -111,8 +111,9 @@ class ImagesTest(unittest.TestCase):
             tokens += image.placeholder_ids(images.rule.tokens(image.width, image.height))
         jobs = [Submit(1, bytes([n]) * 32, TokenIds(tokens), len(tokens), 1, pinned_tokens=len(tokens)) for n in (0, 1)]
         with mock.patch.object(images, "_processor", None):
-            first, second = (images.expand(job, {}, 2048)[1] for job in jobs)
+            (_, first, first_images), (_, second, second_images) = (images.expand(job, {}, 2048) for job in jobs)
         assert len(first) == 100 and first[0].identifier != second[0].identifier
+        assert first_images.tenant == second_images.tenant  # A new root, as from a cache salt, earns no further turn.
         self.assertRaisesRegex(ValueError, "exceeds the encoder's 2000 tokens", images.expand, jobs[0], {}, 2000)
 
 

@@ -26,7 +26,7 @@ def saved(pixels: PIL.Image.Image, file_format: str = "PNG", **options: Any) -> 
     return file.getvalue()
 
 
-def job(count: int, position: int = 0, file: bytes = FILE, tenant: bytes = b"") -> JobImages:
+def job(count: int, position: int = 0, file: bytes = FILE, tenant: str = "") -> JobImages:
     """Return a job with `count` images, one in every ten positions, that has computed `position` tokens."""
     spans = [ImageSpan(10 * n + 1, 10 * n + 9, IMAGE) for n in range(count)]
     return JobImages(spans, {IMAGE.digest: file}, position, tenant)
@@ -83,7 +83,7 @@ def test_a_tenant_waits_only_for_the_image_of_another_that_is_in_progress(job_co
     earlier = [job(images_each) for _ in range(job_count)]
     preprocessor.start_next(earlier)
     assert started.wait(60)
-    later = job(1, tenant=b"other")
+    later = job(1, tenant="other")
     preprocessor.start_next([*earlier, later])
     release.set()
     assert [future.result(60) for future in later.inputs] == [1], "it is processed right after image 0"
@@ -93,7 +93,7 @@ def test_beside_another_tenant_one_image_does_not_wait_for_its_own_tenants_hundr
     preprocessor = Preprocessor(lambda pixels: pixels)
     many = job(100)
     one = job(1)
-    jobs = [many, job(100), one, job(100, tenant=b"other")]
+    jobs = [many, job(100), one, job(100, tenant="other")]
     preprocessor.start_next(jobs)
     wait(many.inputs)
     preprocessor.start_next(jobs)
@@ -110,14 +110,14 @@ def test_a_tenant_whose_jobs_cannot_run_leaves_capacity_for_another() -> None:
     waiting = [job(12) for _ in range(12)]
     preprocessor.start_next(waiting)
     wait([future for each in waiting for future in each.inputs])
-    later = job(1, tenant=b"other")
+    later = job(1, tenant="other")
     preprocessor.start_next([*waiting, later])
     assert later.inputs
 
 
 def test_more_tenants_than_the_limit_on_images_all_make_progress() -> None:
     preprocessor = Preprocessor(lambda pixels: pixels)
-    jobs = [job(100, tenant=bytes([number])) for number in range(2 * MAX_PREPROCESSED)]
+    jobs = [job(100, tenant=str(number)) for number in range(2 * MAX_PREPROCESSED)]
     for _ in range(3):
         preprocessor.start_next(jobs)
         assert sum(len(each.inputs) for each in jobs) <= MAX_PREPROCESSED + 1

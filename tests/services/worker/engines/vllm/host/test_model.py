@@ -60,6 +60,14 @@ def test_refusals_name_their_cause(changes: dict, message: str) -> None:
         check_model(replace(MODEL, **changes))
 
 
+def test_mistrals_own_weights_are_refused_beside_those_of_transformers(tmp_path: Path) -> None:
+    model = replace(MODEL, folder=tmp_path, load_format="mistral")
+    check_model(model)
+    (tmp_path / "model.safetensors.index.json").touch()
+    with pytest.raises(HostStartError, match="remove --load-format mistral"):
+        check_model(model)
+
+
 def test_six_cache_groups_become_two_layer_groups() -> None:
     description = describe_model(MODEL, [group(window=512)] * 5 + [group()])
     assert description.cache_groups == {"full-raw-p16-b1024": (5,), "w512-raw-p16-b5120": (0, 1, 2, 3, 4)}

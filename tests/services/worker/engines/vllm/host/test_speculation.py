@@ -33,7 +33,7 @@ from tests.support.engines import (
     ngram_arguments,
     vllm_settings,
 )
-from tests.support.random_models import FULL_ATTENTION_MODEL, write_random_model
+from tests.support.random_models import FULL_ATTENTION_MODEL, write_random_drafter, write_random_model
 
 pytestmark = pytest.mark.vllm
 slow = pytest.mark.slow
@@ -231,16 +231,31 @@ def test_a_grammar_that_fails_in_mid_answer_ends_only_its_job(host: Host, plain:
     assert other.tokens == submit(plain, CYCLE, count=40, **STOP).tokens
 
 
-@slow
-@pytest.mark.parametrize("drafting_build", distinct(VLLM_036, VLLM_032_V2), ids=str)
-def test_eagle_reuses_every_cached_page_and_keeps_the_output(tmp_path: Path, drafting_build: VllmBuild) -> None:
-    folder = write_random_model(tmp_path / "model")
-    head = write_random_model(tmp_path / "head", num_hidden_layers=1)
-    tensors = load_file(head / "model.safetensors")
+def write_eagle_head(folder: Path) -> Path:
+    write_random_model(folder, num_hidden_layers=1)
+    tensors = load_file(folder / "model.safetensors")
     layer = {name.removeprefix("model."): tensor.clone() for name, tensor in tensors.items() if ".layers." in name}
     del layer["layers.0.input_layernorm.weight"]
-    save_file(layer | {"fc.weight": torch.eye(128).repeat(1, 2)}, head / "model.safetensors")
-    with started_host(folder, drafting_build, f"--spec-method=eagle --spec-model={head} --spec-tokens=2") as host:
+    save_file(layer | {"fc.weight": torch.eye(128).repeat(1, 2)}, folder / "model.safetensors")
+    return folder
+
+
+@slow
+@pytest.mark.parametrize(
+    ("method", "drafting_build"),
+    [
+        *(("eagle", build) for build in distinct(VLLM_036, VLLM_032_V2)),
+        *(("dflash", build) for build in distinct(VLLM_032_V1, VLLM_032_V2)),
+        ("dspark", VLLM_032_V2),
+    ],
+    ids=str,
+)
+def test_a_drafter_reuses_every_cached_page_and_keeps_the_output(
+    tmp_path: Path, method: str, drafting_build: VllmBuild
+) -> None:
+    folder = write_random_model(tmp_path / "model")
+    head = write_eagle_head(tmp_path / "head") if method == "eagle" else write_random_drafter(tmp_path / "head", method)
+    with started_host(folder, drafting_build, f"--spec-method={method} --spec-model={head} --spec-tokens=2") as host:
         assert isinstance(host.ready, protocol.Ready), host.ready
         whole = submit(host, Sampling(), count=12).tokens
         resumed = submit(host, Sampling(), count=7, earlier=whole[:5])
@@ -248,3 +263,11 @@ def test_eagle_reuses_every_cached_page_and_keeps_the_output(tmp_path: Path, dra
         assert host.wait(protocol.Started, job=resumed.id).cached_tokens == len(PROMPT) + 4 == 2 * VLLM_BLOCK_SIZE
     logits = AutoModelForCausalLM.from_pretrained(folder)(torch.tensor([PROMPT + whole])).logits[0]
     assert tuple(logits[len(PROMPT) - 1 : -1].argmax(1).tolist()) == whole
+
+
+@slow
+@pytest.mark.skipif(VLLM_032_V1.runner != "v1", reason="only vLLM 0.32 has the V1 model runner")
+def test_dspark_is_refused_on_the_v1_runner(folder: Path, tmp_path: Path) -> None:
+    drafter = write_random_drafter(tmp_path, "dspark")
+    with started_host(folder, VLLM_032_V1, f"--spec-method=dspark --spec-model={drafter} --spec-tokens=2") as host:
+        assert "Model Runner V1 does not support: dspark" in host.ready.message

@@ -47,6 +47,7 @@ from segue_worker.engines.vllm.host.internals.names import overrides, require
 from segue_worker.engines.vllm.host.internals.pool import VllmBlockPool
 from segue_worker.engines.vllm.host.internals.requests import StepOutput, read_outputs
 from segue_worker.engines.vllm.host.internals.versions import (
+    compute_whole_drafter_windows,
     free_encoder_inputs,
     save_states_only_after_steps,
     send_encoder_input,
@@ -254,6 +255,7 @@ def start_engine(config: Any, pinned_bytes: int) -> Any:
             self.collective_rpc(_reserve_copiers, args=(pinned_bytes,))
             return super().determine_available_memory()
 
+    compute_whole_drafter_windows(ReservingExecutor)
     engine = EngineCore(config, ReservingExecutor, False)  # The versions name `log_stats` differently.
     if not config.cache_config.enable_prefix_caching:
         raise HostStartError("vLLM cannot cache prefixes of this model, which Segue depends on")

@@ -219,13 +219,13 @@ class ImageProcessor:
             stop = int(embedded[-1]) + 1
             mask = None if len(embedded) == stop - first else torch.from_numpy(ids[first:stop] == self._placeholder_id)
             place = PlaceholderRange(start + first, stop - first, mask)
-            # The identifier is the key in vLLM's encoder cache. `submit.root` is a hash that differs between tenants
-            # and after a purge, so their entries stay apart.
+            # The identifier is the key in vLLM's encoder cache. `submit.root` is a hash that differs between tenants,
+            # between cache salts and after a purge, so their entries stay apart.
             identifier = submit.root.hex() + image.digest
             features.append(MultiModalFeatureSpec(grid, "image", identifier, place))
             embedding_spans.append(ImageSpan(start + first, start + stop, image))
 
-        images = JobImages(embedding_spans, files, submit.pinned_tokens, tenant=submit.root)
+        images = JobImages(embedding_spans, files, submit.pinned_tokens, tenant=submit.owner)
         return ExpandedPrompt(TokenIds.from_bytes(expanded.tobytes()), features, images)
 
     def _apply_rule(self, width: int, height: int) -> tuple[Any, Any]:

@@ -7,6 +7,7 @@ workers for each GPU (the ranks). `config` is always a `VllmConfig`, and `step` 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import vllm
@@ -113,13 +114,39 @@ def save_states_only_after_steps(scheduler: Any) -> None:
             patch(manager, "has_prefill_checkpoint_blocks", False)
 
 
+def compute_whole_drafter_windows(executor_class: type[Any]) -> None:
+    """Make a subclass of `Executor` report the sliding windows of a DFlash or DSpark drafter as ordinary ones.
+
+    0.36 would give such a window blocks only at the end of each prefill step. The worker also stores windows that end
+    within a step, such as the one at a prompt's last chunk.
+    """
+    if _IS_0_32:
+        return
+    from vllm.v1.core.single_type_kv_cache_manager import DFlashSlidingWindowManager, SlidingWindowManager
+
+    get_layers_by_rank = executor_class.get_kv_cache_layer_configs
+
+    def with_ordinary_window(layer: Any) -> Any:
+        if layer.manager_cls is not DFlashSlidingWindowManager:
+            return layer
+        window = layer.manager_config.params.sliding_window
+        return replace(layer, manager_config=SlidingWindowManager.config(sliding_window=window))
+
+    def get_ordinary_layers_by_rank(executor: Any) -> list[dict[str, Any]]:
+        ranks = get_layers_by_rank(executor)
+        return [{name: with_ordinary_window(layer) for name, layer in layers.items()} for layers in ranks]
+
+    patch(executor_class, "get_kv_cache_layer_configs", get_ordinary_layers_by_rank)
+
+
 def reuse_whole_pages_with_drafter(config: Any) -> None:
     """Make the prefix cache treat a model with an EAGLE or MTP drafter like any other, before the engine starts.
 
     Such a drafter's KV cache at a position depends on the next token. So 0.32 drops the last block of a hit, and 0.36
     hashes a block together with the tokens after it. Segue needs a hit to be exactly the pages that it has pinned, and
     a recurrent state exists only at their end. The price is a stale entry in the drafter's cache where a reused prefix
-    continues differently, which can make a draft worse but cannot change the output.
+    continues differently, which can make a draft worse but cannot change the output. The KV cache of a DFlash or DSpark
+    drafter depends only on the prefix, so it has no such entry.
     """
     if _IS_0_32:
         patch(config.speculative_config, "disable_eagle_block_drop", True)
