@@ -16,6 +16,7 @@ import httpx2
 
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import router_pb2, router_pb2_grpc, worker_pb2
+from segue.protocol.messages import WorkerProcess
 from segue.secrets.api_keys import generate_key
 from segue.service.access import Role
 from segue_cli.demo.admin_client import describe, is_routable
@@ -195,9 +196,10 @@ class ChaosCluster(Cluster):
 
     async def can_route(self, router: Replica, worker: Replica) -> bool:
         async with asyncio.timeout(_PROBE_TIMEOUT_S), self.open_channel(router.address.target, Role.ROUTER) as channel:
-            process = (worker.worker_id, (await self.describe(worker)).endpoint.epoch)
+            process = WorkerProcess(worker.worker_id, (await self.describe(worker)).endpoint.epoch)
             listing = await router_pb2_grpc.RouterStub(channel).ListWorkers(router_pb2.ListWorkersRequest())
-        return process in {(item.endpoint.worker, item.endpoint.epoch) for item in listing.workers if is_routable(item)}
+        routable = [item.endpoint for item in listing.workers if is_routable(item)]
+        return process in {WorkerProcess(endpoint.worker, endpoint.epoch) for endpoint in routable}
 
     async def _is_connected(self, replica: Replica) -> bool:
         workers, routers, ingresses = ({*self.healthy(component)} for component in ("worker", "router", "ingress"))

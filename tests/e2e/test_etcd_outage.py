@@ -10,6 +10,7 @@ from contextlib import suppress
 import pytest
 
 from segue.contracts.v1 import registration_pb2, router_pb2
+from segue.protocol.messages import WorkerProcess
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdLeaseError, EtcdUnavailableError
 from segue_catalog.facts.schema import Keys
@@ -68,7 +69,7 @@ async def running_attempts(deployment: Deployment) -> set[tuple[int, str, int]]:
     }
 
 
-async def registrations(etcd: EtcdClient, count: int) -> dict[tuple[str, int], int]:
+async def registrations(etcd: EtcdClient, count: int) -> dict[WorkerProcess, int]:
     """Wait until etcd holds `count` endpoints, and return their leases by worker and epoch."""
     async for _ in poll(f"{count} workers are registered"):
         with suppress(EtcdUnavailableError):
@@ -76,7 +77,7 @@ async def registrations(etcd: EtcdClient, count: int) -> dict[tuple[str, int], i
             if len(leased) == count:
                 break
     endpoints = {kv.lease: registration_pb2.Endpoint.FromString(kv.value) for kv in leased}
-    return {(endpoint.worker, endpoint.epoch): lease for lease, endpoint in endpoints.items()}
+    return {WorkerProcess(endpoint.worker, endpoint.epoch): lease for lease, endpoint in endpoints.items()}
 
 
 async def test_requests_survive_a_hung_etcd_a_stopped_etcd_and_lost_leases(

@@ -16,6 +16,7 @@ import openai
 import pytest
 
 from segue.contracts.v1 import router_pb2, router_pb2_grpc
+from segue.protocol.messages import WorkerProcess
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from segue_cli.embedded.children import Child, Supervisor
@@ -50,13 +51,15 @@ async def background_response_works(api: openai.AsyncOpenAI) -> bool:
     return False
 
 
-async def connected_workers(router: router_pb2_grpc.RouterStub) -> set[tuple[str, int]]:
-    """Return the id and epoch of each worker to which the router has a tunnel.
+async def connected_workers(router: router_pb2_grpc.RouterStub) -> set[WorkerProcess]:
+    """Return each worker process to which the router has a tunnel.
 
     Whether a worker moves before its lease lapses depends on the machine's speed. The router must keep it either way.
     """
     listing = await router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
-    return {(status.heartbeat.worker, status.heartbeat.epoch) for status in listing.workers if status.tunnels}
+    return {
+        WorkerProcess(status.heartbeat.worker, status.heartbeat.epoch) for status in listing.workers if status.tunnels
+    }
 
 
 async def test_an_isolated_member_costs_no_worker(s3_server: MinioServer, tmp_path: Path) -> None:

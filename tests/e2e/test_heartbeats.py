@@ -11,7 +11,7 @@ import pytest
 from segue.contracts.v1 import registration_pb2
 from segue.protocol.messages import CompletedDelivery, ErrorDelivery, Heartbeat
 from segue.protocol.wire.convert import to_proto
-from segue_router.routing.discovery import DiscoveryEffect, HeartbeatAccepted, WorkerRegistry
+from segue_router.routing.discovery import DiscoveryEffect, HeartbeatAccepted, WorkerTracker
 from segue_worker.endpoint.observer import ResidencyCursor
 from tests.services.router.support.harness import request
 from tests.services.router.support.harness import running as router_running
@@ -32,12 +32,12 @@ def remember_every_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class HeartbeatRecorder:
-    """Record each heartbeat that reaches the router's registry, as (tunnel, heartbeat, accepted)."""
+    """Record each heartbeat that reaches the router's tracker, as (tunnel, heartbeat, accepted)."""
 
-    def __init__(self, registry: WorkerRegistry) -> None:
+    def __init__(self, tracker: WorkerTracker) -> None:
         self.received: list[tuple[int, Heartbeat, bool]] = []
-        self._forward = registry.heartbeat_received
-        registry.heartbeat_received = self.record  # type: ignore[method-assign]
+        self._forward = tracker.heartbeat_received
+        tracker.heartbeat_received = self.record  # type: ignore[method-assign]
 
     def record(self, tunnel: int, heartbeat: Heartbeat, now_ms: float) -> Sequence[DiscoveryEffect]:
         effects = self._forward(tunnel, heartbeat, now_ms)
@@ -55,7 +55,7 @@ async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses(monkeypa
     async with worker_running(heartbeat_s=0.02) as worker:
         host, _, port = worker.target.rpartition(":")
         async with FaultProxy(host, int(port)) as proxy, router_running() as harness:
-            recorder = HeartbeatRecorder(harness.router.monitor.registry)
+            recorder = HeartbeatRecorder(harness.router.monitor.tracker)
             model = to_proto(worker.model)
             assert isinstance(model, registration_pb2.Model)
             harness.catalog.names["m"] = [model]
@@ -76,7 +76,7 @@ async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses(monkeypa
             sequences = [heartbeat.sequence for _, heartbeat, _ in recorder.received]
             assert all(after > before for before, after in pairwise(sequences)), "duplicated or reordered"
             assert all(accepted for _, _, accepted in recorder.received)
-            assert not harness.router.monitor.registry.rejected
+            assert not harness.router.monitor.tracker.rejected
             # Heartbeats never return to an earlier tunnel, and only the very first one is a snapshot.
             carriers = recorder.tunnels()
             assert len(set(carriers)) == len(carriers) >= LOSSES
@@ -90,7 +90,7 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -
     policy = {"reinit_interval_s": 0.1, "drain_ttl_s": 0, "force_close_s": 0.001}
     async with worker_running(heartbeat_s=0.002, num_pages=4_096) as worker, router_running(pool=policy) as harness:
         router = harness.router
-        recorder = HeartbeatRecorder(router.monitor.registry)
+        recorder = HeartbeatRecorder(router.monitor.tracker)
         model = to_proto(worker.model)
         endpoint = to_proto(worker.observer.endpoint())
         assert isinstance(model, registration_pb2.Model) and isinstance(endpoint, registration_pb2.Endpoint)
@@ -125,6 +125,6 @@ async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_answer() -
         await swaps
 
         assert [heartbeat.sequence for _, heartbeat, _ in recorder.received if heartbeat.snapshot] == [1]
-        assert len(recorder.tunnels()) > 1 and not router.monitor.losses and not router.monitor.registry.rejected
+        assert len(recorder.tunnels()) > 1 and not router.monitor.losses and not router.monitor.tracker.rejected
         advertised = len(worker.observer.heartbeat(0, ResidencyCursor())[0].resident)
         await until(lambda: router.monitor.fleet.prefix_index.count("w") == advertised, "the router knows every prefix")

@@ -19,7 +19,7 @@ def without_expiry(spec: ChildSpec) -> ChildSpec:
 
 
 if __name__ == "__main__":
-    from segue_router.routing.discovery import WorkerRegistry
+    from segue_router.routing.discovery import WorkerTracker
 
-    WorkerRegistry.tick = lambda _registry, _now_ms: []
+    WorkerTracker.tick = lambda _tracker, _now_ms: []
     run_wrapped_module()

@@ -32,6 +32,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from hashlib import blake2b
+from typing import NamedTuple
 
 from segue.protocol.catalog_facts import ChunkEntry
 from segue.token_ids import TokenIds
@@ -57,8 +58,12 @@ also worth prefetching onto another worker.
 QUANTUM_TOKENS = 1_024
 """Tokens that an attempt generates before it may be preempted for a request that has waited too long."""
 
-Process = tuple[str, int]
-"""A worker process, identified by worker id and epoch."""
+
+class WorkerProcess(NamedTuple):
+    """One run of a worker, from its start until it exits. It is a key in memory, and no message contains it."""
+
+    worker: str
+    epoch: int
 
 
 # --- values that several messages contain ---
@@ -394,9 +399,9 @@ class Candidate:
     copy_ms: float = 0.0  # The price of a prefix that another device has. Negative if later requests will repay it.
 
     @property
-    def process(self) -> Process:
+    def process(self) -> WorkerProcess:
         """The worker process that would run the request."""
-        return self.worker, self.epoch
+        return WorkerProcess(self.worker, self.epoch)
 
     @property
     def score_ms(self) -> float:

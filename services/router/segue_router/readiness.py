@@ -91,7 +91,7 @@ def _why_not_ready(
 def _too_few_workers(pool: TunnelPool, monitor: WorkerMonitor) -> str | None:
     """Return the text that `/readyz` shows while too many reachable workers have not sent a heartbeat."""
     # A worker whose heartbeats have timed out does not count as reachable, even if it has a tunnel.
-    silent = {record.worker for record in monitor.registry.records() if record.is_lost}
+    silent = {record.worker for record in monitor.tracker.records() if record.is_lost}
     known = monitor.fleet.views().keys()  # The workers with a current heartbeat.
     expected = pool.expected_workers()  # The listed workers, except those that are drained or could not be dialed.
     reachable = len((expected - silent) | known)

@@ -306,7 +306,7 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
 
 def _ignored_messages(router: Router) -> dict[tuple[str, ...], float]:
     """Count the messages that could not be used, and the heartbeats that the monitor rejected."""
-    rejected = Counter({reason.value: count for reason, count in router.monitor.registry.rejected.items()})
+    rejected = Counter({reason.value: count for reason, count in router.monitor.tracker.rejected.items()})
     by_peer = {"ingress": router.attach.codec.counts, "worker": router.monitor.codec.counts + rejected}
     return {(peer, reason): count for peer, counts in by_peer.items() for reason, count in counts.items()}
 

@@ -153,7 +153,7 @@ def counters(router: Router) -> Counter[str]:
     counts += prefixed("worker", router.monitor.codec.counts) + prefixed("ingress", router.attach.codec.counts)
     for (_, fence), count in router.machine.fence.counts.items():
         counts[f"fence/{fence.value}"] += count
-    for rejection, count in router.monitor.registry.rejected.items():
+    for rejection, count in router.monitor.tracker.rejected.items():
         counts[f"heartbeat/{rejection.value}"] += count
     return counts
 
@@ -169,7 +169,7 @@ def state(router: Router) -> dict[str, object]:
         "requesters": len(router.requests),
         "assignments": len(router.assignments._active),
         "workers": [
-            repr(replace(record, last_heartbeat_ms=0, last_frame_ms=0)) for record in monitor.registry.records()
+            repr(replace(record, last_heartbeat_ms=0, last_frame_ms=0)) for record in monitor.tracker.records()
         ],
         "losses": dict(monitor.losses),
         "fleet": [(view.heartbeat, view.load, repr(view.assumed_loads)) for view in monitor.fleet.views().values()],

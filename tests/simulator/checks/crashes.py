@@ -19,7 +19,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from segue.protocol.messages import ErrorDelivery, Process, StatusCode, TokensDelivery
+from segue.protocol.messages import ErrorDelivery, StatusCode, TokensDelivery, WorkerProcess
 from segue_router.controller import events
 from segue_router.controller.effects import Deliver, PlanRequested, RouterEffect, SendOffer
 from segue_router.controller.handovers import stream_id
@@ -49,7 +49,7 @@ class _Prompt:
 
 
 class _Loss(NamedTuple):
-    process: Process
+    process: WorkerProcess
     delivered: int  # The tokens that the request had by then.
 
 
@@ -66,7 +66,7 @@ class _Losses:
         certain: The losses of a process that was running the request. Five require the router to refuse the prompt.
     """
 
-    offered: set[Process] = field(default_factory=set)
+    offered: set[WorkerProcess] = field(default_factory=set)
     possible: list[_Loss] = field(default_factory=list)
     certain: list[_Loss] = field(default_factory=list)
 
@@ -95,7 +95,7 @@ class CrashChecker:
                 for key in event.named_prompts:
                     self._record_report(self._prompts[key])
                 if event.loss is not Loss.RETIRED and not event.draining:
-                    self._record_loss((event.worker, event.epoch))
+                    self._record_loss(WorkerProcess(event.worker, event.epoch))
                 self._check_named_requests(event, effects)
 
         for effect in effects:
@@ -129,7 +129,7 @@ class CrashChecker:
         self._coverage.add("crash", "named")
         prompt.suspect_until_ms = until_ms
 
-    def _record_loss(self, process: Process) -> None:
+    def _record_loss(self, process: WorkerProcess) -> None:
         """Count a lost worker process against every request that was offered to it."""
         until_ms = self._now_ms + _TEN_MINUTES_MS
         for request_id, request in self._router.requests.items():
@@ -141,7 +141,7 @@ class CrashChecker:
                 self._prompt(request_id).may_refuse_until_ms = until_ms
 
             attempt = self._router.active.get(request_id)
-            is_running = attempt is not None and attempt.accepted and (attempt.worker, attempt.epoch) == process
+            is_running = attempt is not None and attempt.accepted and attempt.process == process
             if is_running and not request.has_all_tokens:
                 losses.certain.append(_Loss(process, request.delivered))
                 if _count_without_progress(losses.certain) >= _MAX_LOSSES:
@@ -160,7 +160,7 @@ class CrashChecker:
             if attempt is None:
                 if request.planning and not is_prefetch and request_id not in planned | answered:
                     raise _violated(f"{request_id} keeps a plan that was requested before {event}")
-            elif (attempt.worker, attempt.epoch) != (event.worker, event.epoch):
+            elif attempt.process != WorkerProcess(event.worker, event.epoch):
                 must_stop = is_prefetch or not attempt.bound
                 if must_stop != (LoadReleased(attempt.assignment) in effects):
                     raise _violated(f"{attempt} {'runs on' if must_stop else 'was stopped'} after {event}")
@@ -185,7 +185,7 @@ class CrashChecker:
         if offer.suspect:
             self._coverage.add("crash", "suspect-offered")
         if not offer.request.prefetch:
-            self._losses[request_id].offered.add((effect.worker, offer.epoch))
+            self._losses[request_id].offered.add(WorkerProcess(effect.worker, offer.epoch))
 
 
 def _count_without_progress(losses: list[_Loss]) -> int:

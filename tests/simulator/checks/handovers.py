@@ -18,8 +18,8 @@ from segue.protocol.messages import (
     LONG_CONVERSATION_TOKENS,
     AssignmentId,
     CompletedDelivery,
-    Process,
     TokensDelivery,
+    WorkerProcess,
 )
 from segue_router.controller import events
 from segue_router.controller.effects import (
@@ -49,8 +49,8 @@ class _Source:
 
     stream: TrackedRequest
     assignment: AssignmentId
-    process: Process
-    prefetched_on: set[Process] = field(default_factory=set)  # Where a prefetch has completed.
+    process: WorkerProcess
+    prefetched_on: set[WorkerProcess] = field(default_factory=set)  # Where a prefetch has completed.
     is_answer_complete: bool = False
 
 
@@ -59,7 +59,7 @@ class _Prefetch:
     """A prefetch that has not ended, for the stream in `source`."""
 
     source: _Source
-    process: Process | None = None  # Of its latest offer.
+    process: WorkerProcess | None = None  # Of its latest offer.
     is_stopping: bool = False  # Whether that offer has been cancelled.
 
 
@@ -122,19 +122,19 @@ class HandoverChecker:
     def _begin_prefetch(self, request_id: str) -> None:
         name = stream_id(request_id)
         attempt = self._router.active.get(name)
-        if attempt is None or not attempt.bound or (attempt.worker, attempt.epoch) not in self._leaving:
+        if attempt is None or not attempt.bound or attempt.process not in self._leaving:
             raise _violated(f"{request_id} began although its stream is not streaming from a worker that is leaving")
         stream = self._router.requests[name]
         source = self._sources.get(attempt.assignment)
         if source is None or source.stream is not stream:
-            source = _Source(stream, attempt.assignment, (attempt.worker, attempt.epoch))
+            source = _Source(stream, attempt.assignment, attempt.process)
             self._sources[attempt.assignment] = source
         self._prefetches[request_id] = _Prefetch(source)
 
     def _check_offer(self, effect: SendOffer) -> None:
         request = effect.offer.request
         prefetch = self._prefetches[request.request_id]
-        prefetch.process = (effect.worker, effect.offer.epoch)
+        prefetch.process = WorkerProcess(effect.worker, effect.offer.epoch)
         prefetch.is_stopping = False
         if prefetch.process in self._leaving:
             raise _violated(f"{request.request_id} was offered to {effect.worker}, which is leaving")
@@ -165,7 +165,7 @@ class HandoverChecker:
         if self._router.requests.get(assignment.request_id) is not source.stream:
             return  # The stream had all its tokens.
         attempt = self._router.active.get(assignment.request_id)
-        if attempt is None or (attempt.worker, attempt.epoch) not in source.prefetched_on:
+        if attempt is None or attempt.process not in source.prefetched_on:
             raise _violated(
                 f"{assignment} was stopped, but not offered at once to one of {sorted(source.prefetched_on)}"
             )
@@ -200,6 +200,6 @@ def _is_switch(effect: RouterEffect) -> bool:
     return isinstance(effect, CloseRoute) and effect.outcome is Outcome.HANDED_OVER
 
 
-def _check_counts(counts: Mapping[int, int] | Mapping[Process, int], limit: int, owner: str) -> None:
+def _check_counts(counts: Mapping[int, int] | Mapping[WorkerProcess, int], limit: int, owner: str) -> None:
     if max(counts.values(), default=0) > limit:
         raise _violated(f"one {owner} has more than {limit} prefetches: {dict(counts)}")

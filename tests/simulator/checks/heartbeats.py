@@ -1,6 +1,6 @@
-"""Checks that a router's discovery registry accepts exactly the heartbeats that are newer than all earlier ones.
+"""Checks that a router's worker tracker accepts exactly the heartbeats that are newer than all earlier ones.
 
-`nodes.router.RouterNode` reports each tunnel that it opens, and each heartbeat with the registry's effects.
+`nodes.router.RouterNode` reports each tunnel that it opens, and each heartbeat with the tracker's effects.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class HeartbeatChecker:
         self._newest[worker] = max((epoch, 0), self._newest.get(worker, (0, 0)))
 
     def check(self, worker: str, heartbeat: Heartbeat, effects: list[DiscoveryEffect]) -> None:
-        """Check the registry's `effects` for a heartbeat that arrived on a tunnel to `worker`."""
+        """Check the tracker's `effects` for a heartbeat that arrived on a tunnel to `worker`."""
         position = (heartbeat.epoch, heartbeat.sequence)
         newest = self._newest[worker]
         if heartbeat.worker == worker and position > newest:

@@ -14,7 +14,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from segue.protocol.messages import AssignmentId, Delta, ErrorDelivery, Process, ResultStatus, TokenRun, TokensDelivery
+from segue.protocol.messages import (
+    AssignmentId,
+    Delta,
+    ErrorDelivery,
+    ResultStatus,
+    TokenRun,
+    TokensDelivery,
+    WorkerProcess,
+)
 from segue_router.controller import events
 from segue_router.controller.effects import (
     CancelTimer,
@@ -61,6 +69,10 @@ class ActiveAttempt:
     accepted: bool = False
     bound: bool = False  # Its delta was delivered, so its token runs must be relayed.
 
+    @property
+    def process(self) -> WorkerProcess:
+        return WorkerProcess(self.worker, self.epoch)
+
 
 @dataclass(slots=True)
 class TrackedRequest:
@@ -96,7 +108,7 @@ class RouterChecker:
         self._always_fits = always_fits  # See `Settings.always_fits`.
         self._by_submission_id: dict[int, TrackedRequest] = {}
         self._timers: set[TimerId] = set()  # Set and not cancelled.
-        self._had_interruption: set[Process] = set()  # The workers on which an attempt failed or lost its route.
+        self._had_interruption: set[WorkerProcess] = set()  # The workers on which an attempt failed or lost its route.
 
     def phase_for(self, event: events.RouterEvent) -> Phase:
         """Return the current phase of the request that `event` is about."""
@@ -185,7 +197,7 @@ class RouterChecker:
             case events.RequestCancelled() | events.DeadlineReached():
                 applies = request is not None and event.submission_id in (None, request.submission_id)
             case WorkerUnavailable():
-                process = (event.worker, event.epoch)
+                process = WorkerProcess(event.worker, event.epoch)
                 applies = bool(self._attempts_on(process))
                 if not applies and (event.named_prompts or process in self._had_interruption):
                     return _Expected.ANYTHING  # It may blame a prompt, which `CrashChecker` checks.
@@ -199,7 +211,7 @@ class RouterChecker:
         ending = [attempt] if attempt else []
         match event:
             case WorkerUnavailable():
-                ending = self._attempts_on((event.worker, event.epoch))
+                ending = self._attempts_on(WorkerProcess(event.worker, event.epoch))
                 needs_cancel = True
             case events.OfferTimedOut() | events.RouteDropped() | events.RequestCancelled() | events.DeadlineReached():
                 needs_cancel = True
@@ -230,9 +242,9 @@ class RouterChecker:
                 self.requests[request_id].delivered += len(event.delta.tokens)
                 self.active[request_id].bound = True
             case events.RouteDropped():
-                self._had_interruption.add((event.worker, event.epoch))
+                self._had_interruption.add(WorkerProcess(event.worker, event.epoch))
             case events.ResultReceived(worker, result) if result.status is ResultStatus.FAILED:
-                self._had_interruption.add((worker, result.epoch))
+                self._had_interruption.add(WorkerProcess(worker, result.epoch))
             case events.OfferTimedOut():
                 self._timers.discard(TimerId(TimerKind.OFFER, request_id, event.assignment.attempt))
 
@@ -335,8 +347,8 @@ class RouterChecker:
                 return "no offer or plan can free a slot for it"
         return ""
 
-    def _attempts_on(self, process: Process) -> list[ActiveAttempt]:
-        return [attempt for attempt in self.active.values() if (attempt.worker, attempt.epoch) == process]
+    def _attempts_on(self, process: WorkerProcess) -> list[ActiveAttempt]:
+        return [attempt for attempt in self.active.values() if attempt.process == process]
 
 
 def _continues(request: TrackedRequest, new: Delta | TokenRun) -> bool:

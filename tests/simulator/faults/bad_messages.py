@@ -145,15 +145,15 @@ def _bad_heartbeat(router: RouterNode, selector: int) -> bool:
 def _redundant_tunnel_events(router: RouterNode, selector: int) -> bool:
     """Open a tunnel that is already open, and close and use one that never existed."""
     tunnel = next(iter(router.tunnels.values()))
-    registry = router.registry
+    tracker = router.tracker
     worker = tunnel.worker.name
     now = router.env.queue.now
     effects = [
-        *registry.tunnel_opened(tunnel.id, worker, now, router.env.epochs[worker]),
-        *registry.tunnel_closed(UNUSED_ID, now),
-        *registry.heartbeat_received(UNUSED_ID, Heartbeat(worker, epoch=UNUSED_ID, sequence=1), now),
+        *tracker.tunnel_opened(tunnel.id, worker, now, router.env.epochs[worker]),
+        *tracker.tunnel_closed(UNUSED_ID, now),
+        *tracker.heartbeat_received(UNUSED_ID, Heartbeat(worker, epoch=UNUSED_ID, sequence=1), now),
     ]
-    record = registry.record(worker)
+    record = tracker.record(worker)
     if effects or (record is not None and record.tunnels.count(tunnel.id) > 1):
         raise Invariant.HEARTBEAT_ORDER.violated(f"redundant tunnel events caused {effects} and left {record}")
     return True
@@ -161,13 +161,13 @@ def _redundant_tunnel_events(router: RouterNode, selector: int) -> bool:
 
 def _tunnel_to_old_epoch(router: RouterNode, selector: int) -> bool:
     """Open and close a tunnel to a replaced process, as an outdated endpoint map would."""
-    record = next((record for record in router.registry.records() if record.epoch > 1), None)
+    record = next((record for record in router.tracker.records() if record.epoch > 1), None)
     if record is None:
         return False
     now = router.env.queue.now
-    if router.registry.tunnel_opened(UNUSED_ID, record.worker, now, record.epoch - 1) or UNUSED_ID in record.tunnels:
+    if router.tracker.tunnel_opened(UNUSED_ID, record.worker, now, record.epoch - 1) or UNUSED_ID in record.tunnels:
         raise Invariant.HEARTBEAT_ORDER.violated(f"{router.name} uses a tunnel to an old epoch of {record.worker}")
-    router.apply_discovery(router.registry.tunnel_closed(UNUSED_ID, now))
+    router.apply_discovery(router.tracker.tunnel_closed(UNUSED_ID, now))
     return True
 
 

@@ -1,4 +1,4 @@
-"""A simulated router. It interprets the production router machine, discovery registry and routing state.
+"""A simulated router. It interprets the production router machine, worker tracker and routing state.
 
 It takes the place of `segue_router.interpreter`, in simulated time. `nodes.planner` answers its plan requests, and the
 checkers in `checks` see every event with its effects.
@@ -60,7 +60,7 @@ from tests.simulator.core.network import Tunnel
 from tests.simulator.nodes.planner import Planner
 from tests.simulator.nodes.process import SimulatedProcess
 
-# How often per `Settings.expiry_ms` the registry looks for workers that have stopped sending.
+# How often per `Settings.expiry_ms` the tracker looks for workers that have stopped sending.
 _TICKS = 50  # As in a real router (`segue.silence.STEPS`).
 _QUIET_TICKS = 10  # While every worker responds. More would slow every run.
 
@@ -82,10 +82,10 @@ class RouterNode(SimulatedProcess):
         )
         self.machine = RouterMachine(config, fence=coverage.fence)
         self.machine.reached = coverage.router_transitions
-        self.registry = discovery.WorkerRegistry(
+        self.tracker = discovery.WorkerTracker(
             DiscoveryConfig(settings.expiry_ms, unresponsive_ms=settings.unresponsive_ms)
         )
-        self.registry.rejected = coverage.rejections
+        self.tracker.rejected = coverage.rejections
         self.fleet = Fleet()
 
         self.planner = Planner(self, self.fleet, self._deliver_plan)
@@ -175,11 +175,11 @@ class RouterNode(SimulatedProcess):
                     message = replace(message, usage=replace(message.usage, generated_tokens=0))
                 self.feed(events.ResultReceived(worker, message))
             case Heartbeat():
-                effects = self.registry.heartbeat_received(tunnel.id, message, now)
+                effects = self.tracker.heartbeat_received(tunnel.id, message, now)
                 self._heartbeat_checker.check(worker, message, effects)
                 self.apply_discovery(effects)
             case CrashReport():
-                self.apply_discovery(self.registry.crash_reported(tunnel.id, message))
+                self.apply_discovery(self.tracker.crash_reported(tunnel.id, message))
             case _:
                 self.env.coverage.add("wire", "unexpected-type")
 
@@ -196,31 +196,31 @@ class RouterNode(SimulatedProcess):
         worker = tunnel.worker.name
         epoch = self.env.epochs[worker]
         self._heartbeat_checker.tunnel_opened(worker, epoch)
-        self.apply_discovery(self.registry.tunnel_opened(tunnel.id, worker, self.env.queue.now, epoch))
+        self.apply_discovery(self.tracker.tunnel_opened(tunnel.id, worker, self.env.queue.now, epoch))
 
     def tunnel_closed(self, tunnel: Tunnel, orderly: bool = False) -> None:
         if self.tunnels.pop(tunnel.id, None) is not None:
-            self.apply_discovery(self.registry.tunnel_closed(tunnel.id, self.env.queue.now, orderly))
+            self.apply_discovery(self.tracker.tunnel_closed(tunnel.id, self.env.queue.now, orderly))
 
     def _tick(self) -> None:
         for tunnel_id in sorted(self._tunnels_with_frames):
-            self.registry.frame_received(tunnel_id, self.env.queue.now)
+            self.tracker.frame_received(tunnel_id, self.env.queue.now)
         self._tunnels_with_frames.clear()
-        self.apply_discovery(self.registry.tick(self.env.queue.now))
+        self.apply_discovery(self.tracker.tick(self.env.queue.now))
         self._report_leaving_workers()
         # Only a tick reports that a worker responds again, so ticks are as frequent as a real router's until then.
         ticks = _TICKS if self._leaving.unresponsive else _QUIET_TICKS
         self.call_later(self.env.settings.expiry_ms / ticks, self._tick)
 
     def _report_leaving_workers(self) -> None:
-        self.fleet.set_unresponsive(self.registry.unresponsive(self.env.queue.now))
+        self.fleet.set_unresponsive(self.tracker.unresponsive(self.env.queue.now))
         before = self._leaving
         self._leaving = self.fleet.leaving()
         if self._leaving.processes or before.processes:
             self.feed(self._leaving)
 
     def apply_discovery(self, effects: list[discovery.DiscoveryEffect]) -> None:
-        """Apply the effects of the discovery registry."""
+        """Apply the effects of the worker tracker."""
         for effect in effects:
             self.env.coverage.add("discovery effect", type(effect).__name__)
             match effect:
@@ -296,7 +296,7 @@ class RouterNode(SimulatedProcess):
 
     def _send_offer(self, effect: SendOffer) -> None:
         offer = effect.offer
-        record = self.registry.record(effect.worker)
+        record = self.tracker.record(effect.worker)
         if record is None or record.epoch != offer.epoch or not record.tunnels:
             self.feed(events.RouteDropped(offer.assignment, effect.worker, offer.epoch, "no tunnel to this process"))
             return

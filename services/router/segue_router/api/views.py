@@ -70,7 +70,7 @@ def _chain_node(node: ChainLink, *, durable: bool) -> router_pb2.ChainNode:
 def list_workers_response(monitor: WorkerMonitor, endpoint_map: EndpointMap) -> router_pb2.ListWorkersResponse:
     """Describe every worker that is registered in the catalog or still connected, sorted by worker id."""
     listed: Mapping[str, Endpoint] = {endpoint.worker: endpoint for endpoint in endpoint_map.endpoints}
-    records = {record.worker: record for record in monitor.registry.records()}
+    records = {record.worker: record for record in monitor.tracker.records()}
     response = router_pb2.ListWorkersResponse(revision=endpoint_map.revision)
     for name in sorted(listed.keys() | records.keys()):
         response.workers.append(_worker_status(name, listed.get(name), records.get(name), monitor))

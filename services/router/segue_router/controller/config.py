@@ -20,7 +20,7 @@ class RouterConfig:
             then asked to reserve capacity for it.
         coverage_check_ms: How often a stream without a worker is planned again. The time that it may wait depends on
             the other workers, and so can change.
-        max_wakeups_per_slot: When capacity for one request is freed, queued requests are planned one after another
+        max_wakeups_per_vacancy: When capacity for one request is freed, queued requests are planned one after another
             until one of them fits. This limits their number.
         retry_after_ms: Retry hint for a request that is refused because of overload or a lack of workers.
         tenant_weights: Pairs of a tenant and its tenant weight. Unlisted tenants have 1.
@@ -35,7 +35,7 @@ class RouterConfig:
     max_queue_wait_ms: float = 15_000.0
     starved_ms: float = 2_000.0
     coverage_check_ms: float = 5_000.0
-    max_wakeups_per_slot: int = 16
+    max_wakeups_per_vacancy: int = 16
     retry_after_ms: int = 1_000
     tenant_weights: tuple[tuple[str, float], ...] = ()
     max_candidates: int = 64

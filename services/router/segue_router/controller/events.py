@@ -112,9 +112,9 @@ class RequestCancelled:
 
 @dataclass(frozen=True, slots=True)
 class CapacityFreed:
-    """A worker may have capacity for `slots` more requests. This is sent for every heartbeat while requests wait."""
+    """A worker may have room for `vacancies` more requests. This is sent for every heartbeat while requests wait."""
 
-    slots: int = 1
+    vacancies: int = 1
 
 
 @dataclass(frozen=True, slots=True)

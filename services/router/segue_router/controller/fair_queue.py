@@ -48,7 +48,7 @@ from enum import IntEnum, StrEnum
 
 from cachetools import LRUCache
 
-from segue.protocol.messages import Process
+from segue.protocol.messages import WorkerProcess
 
 _MAX_IDLE_SUBQUEUES = 4_096
 
@@ -75,8 +75,8 @@ class Precedence(IntEnum):
     NORMAL = 1
 
 
-WaitCondition = WaitReason | Process
-"""The key by which requests are dequeued: their `WaitReason` or, for OFFER_SLOT, the worker's id and epoch."""
+WaitCondition = WaitReason | WorkerProcess
+"""The key by which requests are dequeued: their `WaitReason` or, for OFFER_SLOT, the worker process."""
 
 SubqueueKey = tuple[str, str]
 """A model and a tenant."""
@@ -104,7 +104,7 @@ class Waiter:
     cost: float = field(compare=False)
     admitted: bool = field(compare=False, default=False)
     reason: WaitReason = field(compare=False, default=WaitReason.CAPACITY)
-    process: Process | None = field(compare=False, default=None)
+    process: WorkerProcess | None = field(compare=False, default=None)
     prefetch: bool = field(compare=False, default=False)
 
     @property

@@ -36,7 +36,7 @@ the successor loads the KV cache, and STREAMING once its token has arrived. A `H
 
     stream, prefetch  The client's request, and the current prefetch.
     source            The stream's attempt on the leaving worker. `is_streaming` says whether that attempt still runs.
-    successor         The `Process` (worker id and epoch) on which the latest prefetch completed, or None.
+    successor         The worker process on which the latest prefetch completed, or None.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ from segue.protocol.messages import (
     LONG_CONVERSATION_TOKENS,
     Candidate,
     GenerationRequest,
-    Process,
     RankedCandidate,
     Sampling,
     Tier,
+    WorkerProcess,
 )
 from segue_router.controller.state import Handover, Phase, RequestState
 from segue_router.routing.fleet import LeavingWorkers
@@ -105,7 +105,9 @@ class Handovers:
     def __init__(self) -> None:
         self.leaving = LeavingWorkers()
         self._running: dict[Handover, None] = {}  # An ordered set.
-        self._backoff_until_ms: dict[Process, float] = {}  # By leaving worker, after one of its handovers has failed.
+        self._backoff_until_ms: dict[
+            WorkerProcess, float
+        ] = {}  # By leaving worker, after one of its handovers has failed.
 
     def __len__(self) -> int:
         return len(self._running)
@@ -132,7 +134,7 @@ class Handovers:
             if handover.prefetch.phase is Phase.WAITING and now_ms >= handover.prefetch.submitted_ms + MAX_WAIT_MS
         ]
 
-    def begin_next(self, process: Process, streams: Iterable[RequestState], now_ms: float) -> Handover | None:
+    def begin_next(self, process: WorkerProcess, streams: Iterable[RequestState], now_ms: float) -> Handover | None:
         """Begin the handover of one of a leaving worker's `streams`, or return None if none may begin now."""
         if len(self._running) >= MAX_HANDOVERS_PER_WORKER * self.leaving.staying_workers:
             return None
@@ -218,7 +220,7 @@ class Handovers:
         del self._running[handover]
         handover.stream.handover = None
 
-    def _may_begin(self, stream: RequestState, process: Process, now_ms: float) -> bool:
+    def _may_begin(self, stream: RequestState, process: WorkerProcess, now_ms: float) -> bool:
         """Return whether a request on the leaving worker `process` may begin a handover now."""
         is_prefetch = stream.prefetch_for is not None
         if stream.handover is not None or is_prefetch:

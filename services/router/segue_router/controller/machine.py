@@ -52,8 +52,6 @@ Throughout, `state` is a `RequestState`. These parts of it decide most branches,
     wait.checked_out  The request's queue entry after a wakeup, until the request is accepted, ends or queues again.
     handover          Set on a client's stream while it is being moved.
     prefetch_for      Set only on a prefetch. It is the handover to which the prefetch belongs.
-
-A `Process` is the pair of a worker id and an epoch.
 """
 
 from __future__ import annotations
@@ -79,12 +77,12 @@ from segue.protocol.messages import (
     GenerationRequest,
     Offer,
     OfferReply,
-    Process,
     RankedCandidate,
     Result,
     ResultStatus,
     StatusCode,
     TokensDelivery,
+    WorkerProcess,
 )
 from segue_router.controller import retries
 from segue_router.controller.backlog import Backlog
@@ -244,7 +242,7 @@ class RouterMachine:
 
         # The requests that have not ended.
         self._requests: dict[str, RequestState] = {}
-        self._by_process: dict[Process, dict[str, RequestState]] = {}  # Those that have an active attempt.
+        self._by_process: dict[WorkerProcess, dict[str, RequestState]] = {}  # Those that have an active attempt.
         self._arrivals = count(1)
         self._prefetch_numbers = count(1)
         self._last_plan_id = 0
@@ -252,7 +250,7 @@ class RouterMachine:
         # The policies, which the sections below explain.
         self._tenant_weights = dict(config.tenant_weights)
         self._queue = FairQueue(config.max_queue_size, self._tenant_weights)
-        self._wake_rounds = WakeRounds(self._queue, config.max_wakeups_per_slot, wake=self._wake)
+        self._wake_rounds = WakeRounds(self._queue, config.max_wakeups_per_vacancy, wake=self._wake)
         self._starvation = StarvationClocks(self._queue, self._requests, config.starved_ms)
         self._holds = Holds()
         self._offer_windows = OfferWindows(config.max_inflight_offers, self._queue)
@@ -299,8 +297,8 @@ class RouterMachine:
     def _dispatch(self, event: RouterEvent) -> None:
         match event:
             # From the workers' heartbeats and connections.
-            case CapacityFreed():  # A worker may be able to take `event.slots` more requests.
-                self._wake_rounds.start(event.slots)
+            case CapacityFreed():  # A worker may be able to take `event.vacancies` more requests.
+                self._wake_rounds.start(event.vacancies)
             case CoverageChanged():  # For example, a model has gained its first ready worker or lost its last.
                 self._wake_rounds.wake_all()
             case LeavingWorkers():
@@ -393,7 +391,9 @@ class RouterMachine:
             raise _FencedError
         return state
 
-    def _request_of_attempt(self, assignment: AssignmentId, sender: Process | None) -> tuple[RequestState, Attempt]:
+    def _request_of_attempt(
+        self, assignment: AssignmentId, sender: WorkerProcess | None
+    ) -> tuple[RequestState, Attempt]:
         """Return the request whose active attempt is `assignment`, and that attempt. A timer has no `sender`."""
         state = self._live_request(assignment.request_id)
         attempt = state.attempts.active
@@ -403,9 +403,8 @@ class RouterMachine:
 
         self._ignore_if(RouterFence.STALE_ATTEMPT, attempt.assignment != assignment)
         if sender is not None:
-            worker, epoch = sender
-            self._ignore_if(RouterFence.WRONG_WORKER, attempt.candidate.worker != worker)
-            self._ignore_if(RouterFence.WRONG_EPOCH, attempt.candidate.epoch != epoch)
+            self._ignore_if(RouterFence.WRONG_WORKER, attempt.candidate.worker != sender.worker)
+            self._ignore_if(RouterFence.WRONG_EPOCH, attempt.candidate.epoch != sender.epoch)
         return state, attempt
 
     def _begin_transition(self, state: RequestState, trigger: Trigger) -> None:
@@ -785,7 +784,7 @@ class RouterMachine:
     def _on_reply(self, event: ReplyReceived) -> None:
         reply = event.reply
         try:
-            state, attempt = self._request_of_attempt(reply.assignment, sender=(event.worker, reply.epoch))
+            state, attempt = self._request_of_attempt(reply.assignment, sender=WorkerProcess(event.worker, reply.epoch))
         except _FencedError:
             if reply.accepted and not self._is_active(reply.assignment):
                 # The cancel that was sent at the offer's timeout may have overtaken the offer, so cancel again.
@@ -844,7 +843,7 @@ class RouterMachine:
 
     def _on_delta(self, event: DeltaReceived) -> None:
         delta = event.delta
-        state, attempt = self._request_of_attempt(delta.assignment, sender=(event.worker, delta.epoch))
+        state, attempt = self._request_of_attempt(delta.assignment, sender=WorkerProcess(event.worker, delta.epoch))
         is_fenced = state.output.reject_unless_next(delta, event)  # It is malformed, repeats tokens or leaves a gap.
         if is_fenced:
             return
@@ -915,7 +914,7 @@ class RouterMachine:
 
     def _on_result(self, event: ResultReceived) -> None:
         result = event.result
-        state, attempt = self._request_of_attempt(result.assignment, sender=(event.worker, result.epoch))
+        state, attempt = self._request_of_attempt(result.assignment, sender=WorkerProcess(event.worker, result.epoch))
         delivered_by_attempt = state.delivered - attempt.resumed_at
         missing_tokens = result.usage.generated_tokens - delivered_by_attempt
         has_run_before = attempt.resumed_at > 0 or state.request.prefetch
@@ -979,13 +978,13 @@ class RouterMachine:
         self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=True))
 
     def _on_route_dropped(self, event: RouteDropped) -> None:
-        state, _ = self._request_of_attempt(event.assignment, sender=(event.worker, event.epoch))
+        state, _ = self._request_of_attempt(event.assignment, sender=WorkerProcess(event.worker, event.epoch))
         self._begin_transition(state, Trigger.ROUTE_DROPPED)
         if state.phase is Phase.OFFERED:  # The worker never answered.
             rule = retries.WORKER_FAILED
         else:
             rule = retries.ROUTE_BROKE
-            state.crashes.broke_off_on = (event.worker, event.epoch)
+            state.crashes.broke_off_on = WorkerProcess(event.worker, event.epoch)
         self._retry(state, rule, Outcome.ROUTE_DROPPED, event.reason, cancel=True)
 
     def _retry(
@@ -1070,9 +1069,8 @@ class RouterMachine:
     #        ^                  |
     #        +-----_enqueue-----+
     #
-    # `_wake_rounds` wakes one request for each further request that the workers may be able to take. It calls such a
-    # unit of capacity a slot, which is unrelated to an offer slot. If the woken request cannot use the capacity,
-    # `pass_slot_on` wakes the next one. `_wake_rounds` calls `_wake` synchronously.
+    # `_wake_rounds` wakes one request for each further request that the workers may be able to take. If the woken
+    # request cannot use that vacancy, `pass_vacancy_on` wakes the next one. `_wake_rounds` calls `_wake` synchronously.
     #
     # Small requests could thus overtake a large one forever. `_starvation` therefore keeps a clock for the oldest
     # request that waits for capacity, for each tenant and model. After `config.starved_ms`, and then periodically,
@@ -1080,7 +1078,12 @@ class RouterMachine:
     # starvation reservation if it declines the offer.
 
     def _enqueue(
-        self, state: RequestState, reason: WaitReason, *, process: Process | None = None, timeout_ms: float = math.inf
+        self,
+        state: RequestState,
+        reason: WaitReason,
+        *,
+        process: WorkerProcess | None = None,
+        timeout_ms: float = math.inf,
     ) -> bool:
         """Queue the request and return True. If the queue is full, fail the request and return False.
 
@@ -1108,7 +1111,7 @@ class RouterMachine:
         if reason is not WaitReason.OFFER_SLOT:
             self._holds.put(state, _workers_to_hold(state, reason))
             self._effects += self._starvation.on_queued(state, waiter, self._now)
-            self._wake_rounds.pass_slot_on(state.request_id)
+            self._wake_rounds.pass_vacancy_on(state.request_id)
         return True
 
     def _on_wait_expired(self, event: WaitExpired) -> None:
@@ -1177,7 +1180,7 @@ class RouterMachine:
     #   which the request's attempt was cut short, until the next token. Only the loss of that process counts.
 
     def _on_worker_unavailable(self, event: WorkerUnavailable) -> None:
-        process = (event.worker, event.epoch)
+        process = WorkerProcess(event.worker, event.epoch)
         is_lost = event.loss is not Loss.RETIRED  # A retired worker has closed its tunnels gracefully.
 
         # Find the prompts that may have crashed the worker, before any request is planned again.
@@ -1208,11 +1211,11 @@ class RouterMachine:
             # A worker that only missed heartbeats may still be computing, so send a cancel anyway.
             self._retry(state, rule, outcome, detail, cancel=True)
 
-    def _requests_on(self, process: Process) -> list[RequestState]:
+    def _requests_on(self, process: WorkerProcess) -> list[RequestState]:
         """Return the requests whose active attempt is on a worker process, in the order of their offers."""
         return list(self._by_process.get(process, {}).values())
 
-    def _count_loss(self, process: Process) -> set[int]:
+    def _count_loss(self, process: WorkerProcess) -> set[int]:
         """Count a lost process against the requests that ran on it, and return the prompts that this quarantines."""
         for state in self._requests_on(process):
             # When a node is lost, a request may be offered to each of its workers. It has run on none of them.
@@ -1267,7 +1270,7 @@ class RouterMachine:
             self._leave_expired_engine(process)
         self._may_begin_handover = True
 
-    def _leave_expired_engine(self, process: Process) -> None:
+    def _leave_expired_engine(self, process: WorkerProcess) -> None:
         """Retry a worker's requests elsewhere, including those without a token.
 
         Each request moves only once, because its own prompt may be what keeps a server too busy to respond.
@@ -1289,7 +1292,7 @@ class RouterMachine:
                 if begun == MAX_HANDOVERS_PER_EVENT:
                     return
 
-    def _movable(self, process: Process) -> Iterator[RequestState]:
+    def _movable(self, process: WorkerProcess) -> Iterator[RequestState]:
         """Yield a worker's requests, except those with a suspect or quarantined prompt, which may crash a successor."""
         for state in self._requests_on(process):
             if self._quarantine.is_ordinary(state.prompt_key, self._now):
@@ -1450,8 +1453,8 @@ class RouterMachine:
                 self._cancel_handover(state.handover, "the stream has ended")
 
         # Let a queued request have the capacity for which this request was woken, or which it has used.
-        passed_slot_on = self._wake_rounds.pass_slot_on(state.request_id)
-        if may_free_capacity and not passed_slot_on:
+        passed_vacancy_on = self._wake_rounds.pass_vacancy_on(state.request_id)
+        if may_free_capacity and not passed_vacancy_on:
             self._wake_rounds.start()
 
 
@@ -1461,7 +1464,7 @@ def _active_attempt(state: RequestState) -> Attempt:
     return state.attempts.active
 
 
-def _runs_on(state: RequestState, process: Process) -> bool:
+def _runs_on(state: RequestState, process: WorkerProcess) -> bool:
     return state.attempts.active is not None and state.attempts.active.process == process
 
 

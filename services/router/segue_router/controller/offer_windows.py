@@ -9,16 +9,13 @@ If that other worker's window is full, the request queues there, and the slot is
 The requests of a burst mostly prefer the same worker, so the whole queue would otherwise follow, at one plan each,
 whenever the best worker changes. Each answer from any worker resumes one paused slot. A burst of any size thus costs
 about three plans per request: one on arrival, one for its offer, and one in vain.
-
-A request waits for a slot under its worker's `Process`, the pair of worker id and epoch. Other requests wait
-under a `WaitReason`. `FairQueue.counts` has a key for each process or reason under which any request waits.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 
-from segue.protocol.messages import Process
+from segue.protocol.messages import WorkerProcess
 from segue_router.controller.fair_queue import FairQueue, Waiter
 
 
@@ -28,12 +25,12 @@ class OfferWindows:
     def __init__(self, max_inflight: int, queue: FairQueue) -> None:
         self._max_inflight = max_inflight
         self._queue = queue
-        self._unanswered: Counter[Process] = Counter()
-        self._reserved_for: dict[str, Process] = {}  # By the id of a request that is being planned again.
-        self._reserved_count: Counter[Process] = Counter()  # The number of entries in `_reserved_for`.
-        self._paused_count: Counter[Process] = Counter()  # In the order in which the processes resume a slot.
+        self._unanswered: Counter[WorkerProcess] = Counter()
+        self._reserved_for: dict[str, WorkerProcess] = {}  # By the id of a request that is being planned again.
+        self._reserved_count: Counter[WorkerProcess] = Counter()  # The number of entries in `_reserved_for`.
+        self._paused_count: Counter[WorkerProcess] = Counter()  # In the order in which the processes resume a slot.
 
-    def can_offer(self, request_id: str, process: Process) -> bool:
+    def can_offer(self, request_id: str, process: WorkerProcess) -> bool:
         """Return whether a slot is reserved for the request, or is free with no other request ahead of it."""
         if self._reserved_for.get(request_id) == process:
             return True
@@ -41,11 +38,11 @@ class OfferWindows:
         others_are_ahead = process in self._queue.counts and request_id not in self._reserved_for
         return not others_are_ahead and self._free_slots(process) > 0
 
-    def sent(self, process: Process) -> None:
+    def sent(self, process: WorkerProcess) -> None:
         """Occupy a slot for an offer that was just sent."""
         self._unanswered[process] += 1
 
-    def answered(self, process: Process) -> None:
+    def answered(self, process: WorkerProcess) -> None:
         """Free the slot of an offer that was answered, timed out or was cancelled."""
         self._unanswered[process] -= 1
         if self._unanswered[process] <= 0:
@@ -58,8 +55,7 @@ class OfferWindows:
             self._paused_count.clear()
 
         for condition in self._queue.counts:
-            # A tuple is a `Process`.
-            if isinstance(condition, tuple) and self._free_slots(condition) > self._paused_count[condition]:
+            if isinstance(condition, WorkerProcess) and self._free_slots(condition) > self._paused_count[condition]:
                 waiter = self._queue.checkout(condition)
                 assert waiter is not None
                 self._reserved_for[waiter.request_id] = condition
@@ -90,6 +86,6 @@ class OfferWindows:
             if remaining:
                 self._paused_count[process] = remaining
 
-    def _free_slots(self, process: Process) -> int:
+    def _free_slots(self, process: WorkerProcess) -> int:
         """Return the number of slots that are neither occupied nor reserved, which includes the paused ones."""
         return self._max_inflight - self._unanswered[process] - self._reserved_count[process]

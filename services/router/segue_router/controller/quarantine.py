@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from blake3 import blake3
 from cachetools import LRUCache
 
-from segue.protocol.messages import CRASH_RESET_TOKENS, GenerationRequest, Process
+from segue.protocol.messages import CRASH_RESET_TOKENS, GenerationRequest, WorkerProcess
 
 QUARANTINE_MS = 600_000.0
 """How long a prompt stays a suspect, and how long it stays quarantined."""
@@ -58,7 +58,7 @@ class CrashHistory:
     """The worker crashes that one request may have caused.
 
     Attributes:
-        broke_off_on: The process (worker id and epoch) on which an attempt has failed or lost its route since the last
+        broke_off_on: The process on which an attempt has failed or lost its route since the last
             token. If that process is lost, the loss counts against the request. `RouterMachine` sets and checks it.
         lost_processes: The losses that count. They are forgotten once the request has generated `CRASH_RESET_TOKENS`
             without another loss, because a long answer can lose workers by chance.
@@ -66,8 +66,8 @@ class CrashHistory:
         suspect_wait_end_ms: If the prompt is a suspect, when the request stops waiting for a worker that can be spared.
     """
 
-    broke_off_on: Process | None = None
-    lost_processes: set[Process] = field(default_factory=set)
+    broke_off_on: WorkerProcess | None = None
+    lost_processes: set[WorkerProcess] = field(default_factory=set)
     delivered_at_last_loss: int = 0
     suspect_wait_end_ms: float | None = None
 
@@ -76,7 +76,7 @@ class CrashHistory:
         """Whether the request's prompt must be quarantined."""
         return len(self.lost_processes) >= MAX_LOST_WORKERS
 
-    def record_loss(self, process: Process, delivered: int) -> None:
+    def record_loss(self, process: WorkerProcess, delivered: int) -> None:
         """Record that the request has lost a worker process after `delivered` output tokens."""
         if delivered - self.delivered_at_last_loss >= CRASH_RESET_TOKENS:
             self.lost_processes.clear()

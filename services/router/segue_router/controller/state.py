@@ -37,13 +37,13 @@ from segue.protocol.messages import (
     Delta,
     FinishReason,
     GenerationRequest,
-    Process,
     RankedCandidate,
     Result,
     Served,
     Tier,
     Timings,
     Usage,
+    WorkerProcess,
 )
 from segue_router.controller.effects import AttemptRecord, Decision, Outcome, TimerId, TimerKind
 from segue_router.controller.fair_queue import Precedence, SubqueueKey, Waiter, WaitReason
@@ -105,7 +105,7 @@ class Attempt:
     timings: Timings = NO_TIMINGS  # The worker's latest report of its measured times.
 
     @property
-    def process(self) -> Process:
+    def process(self) -> WorkerProcess:
         """The worker process that got the offer."""
         return self.candidate.process
 
@@ -299,7 +299,7 @@ class Handover:
     source: Attempt  # The stream's attempt on the leaving worker.
     prefetch: RequestState = field(init=False, repr=False)  # The current prefetch.
     completed_prefetches: int = 0
-    successor: Process | None = None  # Where the latest completed prefetch ran.
+    successor: WorkerProcess | None = None  # Where the latest completed prefetch ran.
     is_caught_up: bool = False  # Whether the successor has the KV cache of nearly all the stream's tokens.
 
     @property
@@ -463,7 +463,7 @@ class RequestState:
             refused_by=tuple(self.failures.refusals),
         )
 
-    def queue_entry(self, reason: WaitReason, process: Process | None) -> Waiter:
+    def queue_entry(self, reason: WaitReason, process: WorkerProcess | None) -> Waiter:
         """Build the request's entry for the fair queue.
 
         Its cost, which counts against the tenant's fair share, is the input plus the expected output, in tokens.

@@ -35,7 +35,7 @@ class FactConfig:
 
 @dataclass(frozen=True, slots=True)
 class DiscoveryConfig:
-    """Parameters of the router's registry of live workers.
+    """Parameters of `discovery.WorkerTracker`.
 
     Attributes:
         expiry_ms: Time without a heartbeat or any other frame after which a worker is unavailable.

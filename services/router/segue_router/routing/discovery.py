@@ -1,8 +1,8 @@
-"""Track which worker processes are alive. `workers.monitor` feeds events to `WorkerRegistry` and applies its effects.
+"""Track which worker processes are alive. `workers.monitor` feeds events to `WorkerTracker` and applies its effects.
 
 A worker process is identified by its worker id and epoch. The router may have several tunnels to one process, and
 elects one of them to carry the heartbeats. An epoch of 0 means that it is not known yet: a tunnel may open before any
-heartbeat has named the process at its other end. `WorkerRegistry` does no I/O. It applies these rules:
+heartbeat has named the process at its other end. `WorkerTracker` does no I/O. It applies these rules:
 
 - A heartbeat is accepted only if it arrives on a tunnel to that worker, belongs to the worker's newest epoch, and has a
   higher sequence number than the previous heartbeat.
@@ -25,9 +25,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from enum import Enum
-from typing import NamedTuple
 
-from segue.protocol.messages import CrashReport, Heartbeat
+from segue.protocol.messages import CrashReport, Heartbeat, WorkerProcess
 from segue_router.routing.config import DISCOVERY_CONFIG, DiscoveryConfig
 
 
@@ -109,7 +108,7 @@ DiscoveryEffect = Elect | AskFullReport | HeartbeatAccepted | WorkerRemoved | Ro
 
 
 class Rejection(Enum):
-    """Reasons why `WorkerRegistry` ignores a heartbeat or tunnel event."""
+    """Reasons why `WorkerTracker` ignores a heartbeat or tunnel event."""
 
     UNKNOWN_TUNNEL = "unknown-tunnel"
     OTHER_WORKER = "other-worker"
@@ -156,17 +155,10 @@ class WorkerRecord:
         return WorkerUnavailable(self.worker, self.epoch, loss, draining=was_draining)
 
 
-class _FarEnd(NamedTuple):
-    """The worker process at the other end of a tunnel. `epoch` is 0 until it is known."""
-
-    worker: str
-    epoch: int
+_UNKNOWN_FAR_END = WorkerProcess(worker="", epoch=0)
 
 
-_UNKNOWN_FAR_END = _FarEnd(worker="", epoch=0)
-
-
-class WorkerRegistry:
+class WorkerTracker:
     """Tracks the newest process of each worker. Each event method returns effects for the caller to apply.
 
     Times are milliseconds on a clock that stops while the router itself is stalled (`segue.silence`), so that a busy
@@ -177,7 +169,7 @@ class WorkerRegistry:
         self.config = config
         self.rejected: Counter[Rejection] = Counter()
         self._workers: dict[str, WorkerRecord] = {}
-        self._tunnels: dict[int, _FarEnd] = {}  # By tunnel id.
+        self._tunnels: dict[int, WorkerProcess] = {}  # The far end by tunnel id. Its epoch is 0 until it is known.
         self._newest_epochs: dict[str, int] = {}  # Outlives a worker's record, so that old epochs stay rejected.
         self._last_term = 0
 
@@ -205,7 +197,7 @@ class WorkerRegistry:
         record = self._workers.get(worker)
         if 0 < epoch < self._newest_epochs.get(worker, 0):
             # The endpoint map was out of date. Remember the tunnel, but do not attach it to the current process.
-            self._tunnels[tunnel] = _FarEnd(worker, epoch)
+            self._tunnels[tunnel] = WorkerProcess(worker, epoch)
             self.rejected[Rejection.OLD_EPOCH] += 1
             return []
 
@@ -215,7 +207,7 @@ class WorkerRegistry:
         if record is None or epoch > record.epoch:
             effects += self._replace_process(worker, epoch, now_ms)
             record = self._workers[worker]
-        self._tunnels[tunnel] = _FarEnd(worker, epoch)
+        self._tunnels[tunnel] = WorkerProcess(worker, epoch)
         record.tunnels.append(tunnel)
         if record.elected is None:
             effects.append(self._elect(record))
@@ -234,7 +226,7 @@ class WorkerRegistry:
         if old_epoch >= epoch or tunnel in record.tunnels:
             return []  # The tunnel's epoch is not outdated.
 
-        self._tunnels[tunnel] = _FarEnd(worker, epoch)
+        self._tunnels[tunnel] = WorkerProcess(worker, epoch)
         record.tunnels.append(tunnel)
         return [self._elect(record)] if record.elected is None else []
 
@@ -363,7 +355,7 @@ class WorkerRegistry:
             effects = self._replace_process(heartbeat.worker, heartbeat.epoch, now_ms)
             record = self._workers[heartbeat.worker]
         if tunnel not in record.tunnels:
-            self._tunnels[tunnel] = _FarEnd(heartbeat.worker, heartbeat.epoch)
+            self._tunnels[tunnel] = WorkerProcess(heartbeat.worker, heartbeat.epoch)
             record.tunnels.append(tunnel)
         return effects
 
@@ -384,7 +376,7 @@ class WorkerRegistry:
             record.tunnels = old.tunnels
             record.elected = old.elected
             for tunnel in old.tunnels:
-                self._tunnels[tunnel] = _FarEnd(worker, epoch)
+                self._tunnels[tunnel] = WorkerProcess(worker, epoch)
         self._workers[worker] = record
         return effects
 

@@ -11,7 +11,7 @@ a heartbeat arrives that must include it.
 For example, an idle worker with 100 free pages gets an offer that needs 300 ms of prefill and 20 pages. The next plan
 sees a queue of 300 ms and 80 free pages. The acceptance reports the pages, and a later heartbeat reports the rest.
 
-A `Process` is the pair of a worker id and an epoch. A tenant tag is a hash that stands for a tenant in worker reports.
+A tenant tag is a hash that stands for a tenant in worker reports.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from segue.protocol.messages import (
     Heartbeat,
     Load,
     OfferReply,
-    Process,
     Tier,
+    WorkerProcess,
 )
 from segue_router.routing.calibration import AnswerLengths, CostModel, OverheadEstimator
 from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
@@ -152,6 +152,10 @@ class WorkerView:
     rank_context_tokens: float = 0.0
 
     @property
+    def process(self) -> WorkerProcess:
+        return WorkerProcess(self.worker, self.heartbeat.epoch)
+
+    @property
     def draining(self) -> bool:
         """Whether the worker must not get new requests."""
         return self.heartbeat.draining or self.withheld
@@ -193,17 +197,18 @@ class WorkerView:
 class LeavingWorkers:
     """The worker processes whose streams should be handed over. Each report to the router machine replaces the last."""
 
-    draining: tuple[Process, ...] = ()
-    unresponsive: tuple[Process, ...] = ()
+    draining: tuple[WorkerProcess, ...] = ()
+    unresponsive: tuple[WorkerProcess, ...] = ()
     staying_workers: int = 0  # The number of workers that take requests.
-    engine_expired: tuple[Process, ...] = ()  # A part of `unresponsive`, limited to variants with a staying worker.
+    # A part of `unresponsive`, limited to variants with a staying worker.
+    engine_expired: tuple[WorkerProcess, ...] = ()
 
     @property
-    def processes(self) -> tuple[Process, ...]:
+    def processes(self) -> tuple[WorkerProcess, ...]:
         """All of them. The unresponsive ones come first, because their streams are stalled."""
         return tuple(dict.fromkeys(self.unresponsive + self.draining))
 
-    def __contains__(self, process: Process | None) -> bool:
+    def __contains__(self, process: WorkerProcess | None) -> bool:
         return process in self.draining or process in self.unresponsive
 
 
@@ -232,7 +237,7 @@ class Fleet:
         self.overhead = OverheadEstimator()
         self.answer_lengths = AnswerLengths()
         self._views: dict[str, WorkerView] = {}
-        self._first_seen_ms: LRUCache[Process, float] = LRUCache(_MAX_REMEMBERED_PROCESSES)
+        self._first_seen_ms: LRUCache[WorkerProcess, float] = LRUCache(_MAX_REMEMBERED_PROCESSES)
         self._assigned: dict[AssignmentId, WorkerView] = {}  # The worker of each running assignment.
         self._network_restores: dict[AssignmentId, NetworkRestore] = {}
         # By request id, the result of `workers_with_evicted_prefix`.
@@ -262,10 +267,10 @@ class Fleet:
         served = {fingerprint for view in staying for fingerprint in view.heartbeat.models}
         expired = [view for view in views if view.engine_expired and served.intersection(view.heartbeat.models)]
         return LeavingWorkers(
-            draining=tuple((view.worker, view.heartbeat.epoch) for view in draining),
-            unresponsive=tuple((view.worker, view.heartbeat.epoch) for view in views if view.unresponsive),
+            draining=tuple(view.process for view in draining),
+            unresponsive=tuple(view.process for view in views if view.unresponsive),
             staying_workers=len(staying),
-            engine_expired=tuple((view.worker, view.heartbeat.epoch) for view in expired),
+            engine_expired=tuple(view.process for view in expired),
         )
 
     def workers_that_may_preempt(self, request: GenerationRequest, now_ms: float) -> set[str]:
@@ -488,7 +493,7 @@ class Fleet:
         if worker in self._views:
             self._remove(self._views[worker])
         # A process that returns after a timeout or a broken link keeps its time, so that it does not look restarted.
-        first_seen_ms = self._first_seen_ms.setdefault((worker, heartbeat.epoch), now_ms)
+        first_seen_ms = self._first_seen_ms.setdefault(WorkerProcess(worker, heartbeat.epoch), now_ms)
         view = WorkerView(worker, heartbeat, first_seen_ms)
         self._views[worker] = view
         return view

@@ -6,8 +6,7 @@ The pool keeps a few writers (tunnels) open to each worker endpoint. `workers.tu
 All decisions are made by the state machine `PoolCore`. `_feed` passes it an event, and `_apply` performs the effects
 that it returns. Three effects run in their own tasks, and report back with further events:
 
-    dial     Connect to an endpoint, publish the tunnel, and run it until it ends. To publish a tunnel is to add it to
-             the pool, which has nothing to do with publishing a chunk.
+    dial     Connect to an endpoint, add the tunnel to the pool, and run it until it ends.
     probe    Test whether a quarantined endpoint answers again.
     commit   Replace the old generation of writers with a new one.
 
@@ -105,7 +104,7 @@ Connect = Callable[[Endpoint], AbstractAsyncContextManager[Carrier]]
 
 @dataclass(frozen=True, slots=True)
 class Writer:
-    """A tunnel that has been published, that is, added to the pool."""
+    """A tunnel that has been added to the pool."""
 
     id: WriterId
     tunnel: Tunnel
@@ -131,9 +130,9 @@ class Hooks:
 
     Attributes:
         merge: Combines two adjacent payloads of a congested route.
-        on_control: Receives the control messages of published tunnels, such as heartbeats.
-        on_writer_up: Called when a tunnel is published.
-        on_writer_lost: Called when a published tunnel ends.
+        on_control: Receives the control messages of the pool's tunnels, such as heartbeats.
+        on_writer_up: Called when a tunnel is added to the pool.
+        on_writer_lost: Called when such a tunnel ends.
         on_notice: Receives messages for the operator.
         on_readiness: Called when the pool's readiness changes.
         crashed: Called once if the state machine raises. The pool is then unusable and the process should exit.
@@ -148,8 +147,8 @@ class Hooks:
     crashed: Callable[[BaseException], None] | None = None
 
 
-class PublicationGuard:
-    """The locks that are held while a writer is published or a generation is committed.
+class WriterSetGuard:
+    """The locks that are held while a writer is added or a generation is committed.
 
     They are always acquired in this order: `writers` for the set of writers, the registry's `binding` for the routes,
     and `reinit` for the generations. The holder must not await, so a cancellation arrives either before the change or
@@ -228,7 +227,7 @@ class TunnelPool:
         cpus = portability.schedulable_cores()
         self._core = PoolCore(policy, rng or random.Random(), clock(), cpus=cpus)  # noqa: S311 - not used for secrets
         self._config = config or TunnelConfig()
-        self._guard = PublicationGuard(registry.binding_lock)
+        self._guard = WriterSetGuard(registry.binding_lock)
         self._connect = connect
         self._handlers = Handlers(
             merge=self._hooks.merge,
@@ -377,21 +376,21 @@ class TunnelPool:
     # --- Dialing ---
 
     async def _run_writer(self, dial: Dial) -> None:
-        """Dial an endpoint, publish the tunnel and keep it running until it ends."""
-        published = False
+        """Dial an endpoint, add the tunnel to the pool and keep it running until it ends."""
+        added = False
         try:
             # A dial may be meant to replace a writer, which no other dial can replace meanwhile. If the new tunnel is
-            # never published, leaving this block lets a later dial try again.
+            # never added, leaving this block lets a later dial try again.
             with self._core.replacements.cancel_on_exit(dial.writer):
                 async with self._open_tunnel(dial.endpoint, self._handlers) as tunnel:
                     async with self._guard:
-                        published = self._publish(dial, tunnel)
-                    if not published:
+                        added = self._add_writer(dial, tunnel)
+                    if not added:
                         tunnel.close(CloseReason.RETIRED, "its generation or endpoint was removed during the dial")
         except PoolBugError:
             raise
         except Exception as error:  # The caller's `connect` may raise anything.
-            if published:
+            if added:
                 _LOG.exception("tunnel to worker %s failed", dial.endpoint.worker)
             else:
                 self._feed(DialFailed(dial.writer, _describe_dial_error(error)))
@@ -428,7 +427,7 @@ class TunnelPool:
             yield tunnel
             await running
 
-    def _publish(self, dial: Dial, tunnel: Tunnel) -> bool:
+    def _add_writer(self, dial: Dial, tunnel: Tunnel) -> bool:
         """Offer a connected tunnel to the core and return whether it was accepted. The caller holds the guard."""
         assert self._guard.held
         if tunnel.closed is not None:
@@ -587,7 +586,7 @@ class TunnelPool:
     def _on_tunnel_lost(self, tunnel: Tunnel, closed: Closed) -> None:
         writer = self._by_tunnel.pop(tunnel.tunnel_id, None)
         if writer is None:
-            return  # The tunnel was never published.
+            return  # The tunnel was never added to the pool.
         del self._writers[writer.id]
         record = self._core.inventory.get(writer.id)
         superseded = record is not None and record.superseded

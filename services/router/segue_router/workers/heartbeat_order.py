@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from segue_router.routing.discovery import WorkerRegistry
+from segue_router.routing.discovery import WorkerTracker
 
 _TIMEOUT_S = 0.05
 
@@ -32,9 +32,9 @@ class _Waiter:
 class HeartbeatOrder:
     """Run callbacks once a given heartbeat has arrived, its worker is lost, or `timeout_s` has passed."""
 
-    def __init__(self, registry: WorkerRegistry) -> None:
+    def __init__(self, tracker: WorkerTracker) -> None:
         self.timeout_s = _TIMEOUT_S
-        self._registry = registry
+        self._tracker = tracker
         self._waiters: dict[str, list[_Waiter]] = {}
 
     def call_after(self, worker: str, epoch: int, sequence: int, callback: Callable[[], None]) -> None:
@@ -67,5 +67,5 @@ class HeartbeatOrder:
         self.release(worker, give_up_through=math.inf)
 
     def _is_outstanding(self, worker: str, epoch: int, sequence: int) -> bool:
-        record = self._registry.record(worker)
+        record = self._tracker.record(worker)
         return record is not None and record.epoch == epoch and record.sequence < sequence

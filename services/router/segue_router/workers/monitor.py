@@ -1,7 +1,7 @@
 """Track the liveness, load and cached prefixes of workers from their tunnels and heartbeats.
 
 `tunnels.WorkerTunnels` calls the monitor when a tunnel opens, closes or delivers a heartbeat, and `run` checks for
-workers that have stopped sending. The monitor passes each of these to `routing.discovery.WorkerRegistry`, which decides
+workers that have stopped sending. The monitor passes each of these to `routing.discovery.WorkerTracker`, which decides
 which worker processes are alive, and then updates:
 
 - the fleet, from which routing reads each worker's load and cache;
@@ -73,12 +73,12 @@ class _OpenTunnel:
 
 
 class WorkerMonitor:
-    """Feed tunnel events and heartbeats to the discovery registry and apply its effects.
+    """Feed tunnel events and heartbeats to the worker tracker and apply its effects.
 
     `WorkerTunnels` calls the monitor from the tunnel pool's callbacks, and passes the pool to the methods that use it.
 
     Attributes:
-        registry: The live worker processes and their tunnels. It is unrelated to the pool's registry of routes.
+        tracker: The live worker processes and their tunnels.
         fleet: The load, costs and cached prefixes of each worker, on which routing is based.
         order: The results that are waiting for a heartbeat.
         losses: The number of workers that became unavailable, by reason.
@@ -92,9 +92,9 @@ class WorkerMonitor:
         machine: RouterMachine,
         feed: Callable[[RouterEvent], None],
     ) -> None:
-        self.registry = discovery.WorkerRegistry(config)
+        self.tracker = discovery.WorkerTracker(config)
         self.fleet = fleet
-        self.order = HeartbeatOrder(self.registry)
+        self.order = HeartbeatOrder(self.tracker)
         self.losses: Counter[str] = Counter()
         self.codec = codec
         self._machine = machine  # Only read here; changes go through `feed`.
@@ -114,21 +114,21 @@ class WorkerMonitor:
 
     def tunnel_opened(self, pool: TunnelPool, tunnel: Tunnel, worker: str, address: str, epoch: int) -> None:
         """Register a new tunnel. `epoch` is the one that the endpoint map listed when the tunnel was dialed."""
-        record = self.registry.record(worker)
+        record = self.tracker.record(worker)
         if record is not None and record.epoch > epoch and address in self._connected_addresses(record):
             epoch = record.epoch  # Heartbeats from this address have already shown a newer process.
 
         entry = _OpenTunnel(tunnel, worker, address)
         self._tunnels[tunnel.tunnel_id] = entry
         self._unidentified[tunnel.tunnel_id] = entry
-        self._apply(self.registry.tunnel_opened(tunnel.tunnel_id, worker, self.listening_ms(), epoch))
+        self._apply(self.tracker.tunnel_opened(tunnel.tunnel_id, worker, self.listening_ms(), epoch))
         self._identify_tunnels(pool, worker)
 
     def tunnel_closed(self, tunnel: Tunnel, orderly: bool) -> None:
         """Remove a tunnel. Its worker becomes unavailable immediately if this was the last one."""
         self._tunnels.pop(tunnel.tunnel_id, None)
         self._unidentified.pop(tunnel.tunnel_id, None)
-        self._apply(self.registry.tunnel_closed(tunnel.tunnel_id, self.listening_ms(), orderly))
+        self._apply(self.tracker.tunnel_closed(tunnel.tunnel_id, self.listening_ms(), orderly))
 
     def control_received(self, pool: TunnelPool, tunnel: Tunnel, payload: bytes) -> None:
         """Handle a tunnel's control message, which should be a heartbeat or a crash report."""
@@ -138,13 +138,13 @@ class WorkerMonitor:
             log.warning("invalid control message from worker", peer=tunnel.peer, reason=error.reason)
             return
         if isinstance(message, CrashReport):
-            self._apply(self.registry.crash_reported(tunnel.tunnel_id, message))
+            self._apply(self.tracker.crash_reported(tunnel.tunnel_id, message))
             return
         if not isinstance(message, Heartbeat):
             self.codec.counts["out-of-place"] += 1
             return
 
-        for effect in self.registry.heartbeat_received(tunnel.tunnel_id, message, self.listening_ms()):
+        for effect in self.tracker.heartbeat_received(tunnel.tunnel_id, message, self.listening_ms()):
             if isinstance(effect, HeartbeatAccepted):
                 self._on_heartbeat(pool, effect)
             else:
@@ -167,12 +167,12 @@ class WorkerMonitor:
             for tunnel_id, entry in self._tunnels.items():
                 if entry.frames_at_last_check != entry.tunnel.frames_received:
                     entry.frames_at_last_check = entry.tunnel.frames_received
-                    self.registry.frame_received(tunnel_id, now)
-            self._apply(self.registry.tick(now))
+                    self.tracker.frame_received(tunnel_id, now)
+            self._apply(self.tracker.tick(now))
             self._report_leaving_workers()
 
     def _apply(self, effects: Sequence[DiscoveryEffect]) -> None:
-        """Apply the registry's effects, except `HeartbeatAccepted`, which `control_received` handles itself."""
+        """Apply the tracker's effects, except `HeartbeatAccepted`, which `control_received` handles itself."""
         for effect in effects:
             match effect:
                 case Elect():
@@ -194,7 +194,7 @@ class WorkerMonitor:
     def _report_loss(self, event: WorkerUnavailable) -> None:
         """Log and count a loss once per outage.
 
-        A restarting worker accepts tunnels before it has a new epoch. The registry attributes them to the dead epoch
+        A restarting worker accepts tunnels before it has a new epoch. The tracker attributes them to the dead epoch
         from the endpoint map, and so reports that epoch as lost again.
         """
         if self._reported_lost_epochs.get(event.worker) == event.epoch:
@@ -230,12 +230,14 @@ class WorkerMonitor:
 
     def _report_leaving_workers(self) -> None:
         """Send the machine the draining and unresponsive workers. Each report also lets it retry their handovers."""
-        self.fleet.set_unresponsive(self.registry.unresponsive(self.listening_ms()))
+        self.fleet.set_unresponsive(self.tracker.unresponsive(self.listening_ms()))
         before = self._leaving
         self._leaving = self.fleet.leaving()
-        for worker, epoch in sorted(set(self._leaving.unresponsive).difference(before.unresponsive)):
-            engine_silence_ms = self.fleet.views()[worker].heartbeat.engine_silence_ms
-            log.info("worker unresponsive", worker=worker, epoch=epoch, engine_silence_ms=engine_silence_ms)
+        for process in sorted(set(self._leaving.unresponsive).difference(before.unresponsive)):
+            engine_silence_ms = self.fleet.views()[process.worker].heartbeat.engine_silence_ms
+            log.info(
+                "worker unresponsive", worker=process.worker, epoch=process.epoch, engine_silence_ms=engine_silence_ms
+            )
         # Each report replaces the previous one, so an empty report is needed once, when the last such worker is gone.
         if self._leaving.processes or before.processes:
             self._feed(self._leaving)
@@ -253,14 +255,14 @@ class WorkerMonitor:
 
         Only one tunnel carries heartbeats. Unidentified tunnels to the same address are assumed to share its epoch.
         """
-        record = self.registry.record(worker)
+        record = self.tracker.record(worker)
         if record is None or record.sequence == 0:
             return  # No heartbeat has confirmed the worker's epoch yet.
 
         # A tunnel that was dialed under an outdated epoch is not in `record.tunnels`. `rebind_tunnel` adds it.
         for tunnel_id, entry in self._unidentified.items():
             if entry.worker == worker and entry.address in self._connected_addresses(record):
-                self._apply(self.registry.rebind_tunnel(tunnel_id, record.epoch))
+                self._apply(self.tracker.rebind_tunnel(tunnel_id, record.epoch))
 
         for tunnel_id in record.tunnels:
             entry = self._tunnels[tunnel_id]

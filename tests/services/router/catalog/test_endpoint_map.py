@@ -77,7 +77,7 @@ async def test_only_heartbeats_of_a_worker_that_stays_extend_its_grace_period(dr
     async with running(MANUAL) as harness:
         await harness.catalog.remove("w0")
         await until(lambda: is_unlisted(harness), "unlisted")
-        record = harness.router.monitor.registry.record("w0")
+        record = harness.router.monitor.tracker.record("w0")
         assert record is not None
         sequence = record.sequence
         harness.worker.send_heartbeat(draining=draining)
@@ -113,7 +113,7 @@ async def test_unlisted_worker_is_redialed_during_the_grace_period() -> None:
         await until(lambda: harness.metric("pool_endpoints", state="vanished") == 1, "unlisted")
         await harness.worker.restart()
         await harness.wait_for_heartbeats(*harness.workers)
-        assert harness.router.monitor.registry.record("w0") is not None
+        assert harness.router.monitor.tracker.record("w0") is not None
 
 
 async def test_worker_that_shut_down_is_redialed_only_once_listed() -> None:

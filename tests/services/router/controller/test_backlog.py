@@ -95,7 +95,7 @@ def test_later_choices_begun_streams_and_models_without_a_worker_are_not_shed() 
 def test_a_request_that_has_waited_is_not_shed_later() -> None:
     driver = Driver(CONFIG)
     assert all(arrive(driver, demand=None) for _ in range(100))
-    driver.feed(events.CapacityFreed(slots=100))
+    driver.feed(events.CapacityFreed(vacancies=100))
     for planned in driver.all(effects.PlanRequested)[100:]:
         driver.plan(candidate_on("w"), request_id=planned.request_id, demand=QUARTER_SECOND)
     assert len(driver.machine) == 100

@@ -23,6 +23,7 @@ from segue.protocol.messages import (
     Tier,
     TokenRun,
     Usage,
+    WorkerProcess,
 )
 from segue_router.controller import effects, events
 from segue_router.controller.config import RouterConfig
@@ -44,7 +45,7 @@ from segue_router.routing.fleet import LeavingWorkers
 from segue_router.routing.plan import ObstacleKind
 from tests.services.router.controller.driver import Driver, candidate_on
 
-OLD = ("old", 1)
+OLD = WorkerProcess("old", 1)
 DRAINING = LeavingWorkers(draining=(OLD,), staying_workers=1)
 UNRESPONSIVE = LeavingWorkers(unresponsive=(OLD,), staying_workers=1)
 READY = candidate_on("new", Tier.GPU, cached=3)
@@ -281,7 +282,7 @@ def test_a_router_without_a_staying_worker_begins_no_handover() -> None:
 
 def test_many_workers_that_become_unresponsive_together_begin_their_handovers_a_few_at_a_time() -> None:
     driver = Driver()
-    processes = tuple((f"w{number}", 1) for number in range(3 * MAX_HANDOVERS_PER_EVENT))
+    processes = tuple(WorkerProcess(f"w{number}", 1) for number in range(3 * MAX_HANDOVERS_PER_EVENT))
     for submission_id, (worker, _) in enumerate(processes):
         driver.submit(
             GenerationRequest(f"on {worker}", "m", (submission_id,), output_start=1, max_new_tokens=1_000),
@@ -375,7 +376,7 @@ def test_an_interrupted_stream_does_not_wait_for_a_prefetch_without_pages() -> N
     driver.machine.config = RouterConfig()
     driver.begin().feed(UNRESPONSIVE)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
-    driver.feed(WorkerUnavailable(*OLD, Loss.SILENCE))
+    driver.feed(WorkerUnavailable(OLD.worker, OLD.epoch, Loss.SILENCE))
     assert (len(driver.machine), driver.machine.phase("r")) == (1, Phase.PLANNING)
 
 
@@ -386,7 +387,7 @@ def test_a_stalled_stream_switches_even_into_a_queue_but_only_once() -> None:
     assert driver.offer.assignment == AssignmentId("r", attempt=2)
     driver.delta(tokens=[8])
     driver.now += RETRY_MS
-    driver.feed(LeavingWorkers(unresponsive=(("new", 1),), staying_workers=1))
+    driver.feed(LeavingWorkers(unresponsive=(WorkerProcess("new", 1),), staying_workers=1))
     assert driver.machine.handovers == 0
 
 

@@ -15,6 +15,7 @@ from segue.protocol.messages import (
     Result,
     ResultStatus,
     StatusCode,
+    WorkerProcess,
 )
 from segue_router.controller import effects, events
 from segue_router.controller.fair_queue import WaitReason
@@ -26,7 +27,7 @@ from tests.services.router.controller.driver import PREDICTED_TTFT_MS, Driver, c
 
 FULL = Plan(obstacle=Obstacle(ObstacleKind.NO_CAPACITY, "full"), workers_to_hold=("a",))
 NO_WORKER = Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, "none", max_wait_ms=600_000.0))
-DRAINING = LeavingWorkers(draining=(("old", 1),), staying_workers=1)
+DRAINING = LeavingWorkers(draining=(WorkerProcess("old", 1),), staying_workers=1)
 
 
 def fits_on(*workers: str, **fields: Any) -> Plan:
@@ -89,7 +90,7 @@ def with_waiting_stream(**fields: Any) -> Router:
 def test_a_new_request_waits_until_its_tenants_stream_is_accepted(fields: dict[str, Any]) -> None:
     router = with_waiting_stream()
     router.arrive("new", fits_on("a"), **fields)
-    router.feed(events.CapacityFreed(slots=2))
+    router.feed(events.CapacityFreed(vacancies=2))
     router.feed(events.RequestStarved("new", submission_id=1))
     router.replan("stream", fits_on("a"))
     assert router.offers_of("stream") == ["old", "a"] and not router.offers_of("new")
@@ -190,7 +191,7 @@ def test_a_series_of_handovers_holds_a_request_back_only_for_a_few_seconds() -> 
         router.feed(DRAINING)
     assert router.machine.wait_reason("stream.prefetch-2") is WaitReason.CAPACITY
     router.plans["large"] = fits_on("a")  # Its wait so far was not caused by a hold, and does not count.
-    router.feed(events.CapacityFreed(slots=3))
+    router.feed(events.CapacityFreed(vacancies=3))
     assert router.offers_of("new") == ["a"] and not router.offers_of("large")
 
 
@@ -252,7 +253,7 @@ def test_a_new_request_is_shed_at_the_queues_limit_however_often_it_is_woken() -
 
 def test_a_request_that_no_wake_round_reaches_is_planned_again_before_it_is_shed() -> None:
     router = Router()
-    for index in range(router.machine.config.max_wakeups_per_slot):
+    for index in range(router.machine.config.max_wakeups_per_vacancy):
         router.arrive(f"stream-{index}", FULL, interrupted=True)
     router.arrive("new", fits_on("b"))
     assert not router.offers_of("new")

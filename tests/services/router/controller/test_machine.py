@@ -97,7 +97,7 @@ def test_queues_that_keep_growing_make_a_request_wait_and_never_fail_it(workers:
         for _ in workers:
             driver.decline(DeclineReason.QUEUE_LONGER)
         assert driver.machine.phase("r") is (Phase.WAITING if plans else Phase.PLANNING)
-        driver.feed(events.CapacityFreed(slots=1))
+        driver.feed(events.CapacityFreed(vacancies=1))
 
 
 def test_requests_that_full_workers_decline_reach_the_queue_although_the_offer_windows_are_full() -> None:
@@ -414,13 +414,13 @@ def enqueue(driver: Driver, *names: str, **kwargs: object) -> None:
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=name)
 
 
-def test_unused_slot_passes_to_the_next_queued_request() -> None:
+def test_unused_vacancy_passes_to_the_next_queued_request() -> None:
     driver = Driver()
     enqueue(driver, "low", "other")
     driver.submit(request("high", priority=-5), submission_id=99)
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="high")
     driver.log.clear()
-    driver.feed(events.CapacityFreed(slots=1))
+    driver.feed(events.CapacityFreed(vacancies=1))
     assert [planned.request_id for planned in driver.all(effects.PlanRequested)] == ["high"]
     assert not driver.last(effects.PlanRequested).query_catalog
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
@@ -429,24 +429,24 @@ def test_unused_slot_passes_to_the_next_queued_request() -> None:
     # Each request is planned once per round.
     assert [planned.request_id for planned in driver.all(effects.PlanRequested)] == ["high", "low", "other"]
     assert driver.machine.waiting == 3
-    driver.feed(events.CapacityFreed(slots=1))
+    driver.feed(events.CapacityFreed(vacancies=1))
     driver.plan(candidate_on("a"))
     driver.reply()
     assert driver.machine.phase("high") is Phase.ACCEPTED and driver.machine.waiting == 2
 
 
-def test_requests_without_a_worker_do_not_use_up_another_models_slot() -> None:
-    driver = Driver(RouterConfig(max_wakeups_per_slot=1))
+def test_requests_without_a_worker_do_not_use_up_another_models_vacancy() -> None:
+    driver = Driver(RouterConfig(max_wakeups_per_vacancy=1))
     for name in ("held", "cancelled"):
         driver.submit(replace(request(name), model="cold"))
         driver.plan(obstacle=ObstacleKind.NO_WORKER)
     driver.feed(events.RequestCancelled("cancelled", submission_id=1))
     enqueue(driver, "warm")
-    driver.feed(events.CapacityFreed(slots=1))
+    driver.feed(events.CapacityFreed(vacancies=1))
     assert (driver.machine.phase("held"), driver.machine.phase("warm")) == (Phase.WAITING, Phase.PLANNING)
     driver.feed(events.CoverageChanged())
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="held")
-    driver.feed(events.CapacityFreed(slots=1))
+    driver.feed(events.CapacityFreed(vacancies=1))
     assert driver.machine.phase("held") is Phase.PLANNING
 
 
@@ -506,7 +506,7 @@ def test_interrupted_stream_goes_first_in_the_queue() -> None:
     driver.lose()
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="stream")
     driver.log.clear()
-    driver.feed(events.CapacityFreed(slots=1))
+    driver.feed(events.CapacityFreed(vacancies=1))
     assert driver.last(effects.PlanRequested).request_id == "stream"
 
 

@@ -106,7 +106,7 @@ def test_offer_timeouts_are_limited_only_by_the_deadline() -> None:
         for _ in ("a", "b"):
             driver.feed(events.OfferTimedOut(driver.offer.assignment))
         assert driver.machine.phase("r") is Phase.WAITING
-        driver.feed(events.CapacityFreed(slots=1))
+        driver.feed(events.CapacityFreed(vacancies=1))
         assert driver.last(effects.PlanRequested).avoid == ("a", "b")
     submission_id = driver.machine._requests["r"].submission_id
     driver.feed(events.DeadlineReached("r", submission_id))
@@ -127,7 +127,7 @@ def test_offer_timeout_backs_off_so_that_a_slow_worker_can_answer() -> None:
         deliver_plan(driver, "r", "a")
         timeouts_ms.append(driver.last(effects.SetTimer).after_ms)
         driver.feed(events.OfferTimedOut(driver.offer.assignment))
-        driver.feed(events.CapacityFreed(slots=1))
+        driver.feed(events.CapacityFreed(vacancies=1))
     assert [timeout / driver.machine.config.offer_timeout_ms for timeout in timeouts_ms] == [1, 2, 4, 8, 8, 8]
 
 

@@ -6,15 +6,15 @@ import random
 
 import pytest
 
-from segue.protocol.messages import Process
+from segue.protocol.messages import WorkerProcess
 from segue_router.controller.fair_queue import FairQueue, Waiter, WaitReason
 from segue_router.controller.offer_windows import OfferWindows
 
-A = ("a", 1)
-B = ("b", 1)
+A = WorkerProcess("a", 1)
+B = WorkerProcess("b", 1)
 
 
-def waiter(key: str, arrival: int, tenant: str = "t", process: Process = A) -> Waiter:
+def waiter(key: str, arrival: int, tenant: str = "t", process: WorkerProcess = A) -> Waiter:
     return Waiter(
         request_id=key,
         arrival=arrival,
@@ -40,7 +40,7 @@ def test_limit_holds_and_every_held_request_eventually_proceeds(seed: int) -> No
     limit = rng.randint(1, 3)
     queue = FairQueue(max_size=1_000)
     windows = OfferWindows(limit, queue)
-    sent: dict[str, Process] = {}
+    sent: dict[str, WorkerProcess] = {}
     woken: list[str] = []
     done: set[str] = set()
 

@@ -33,27 +33,27 @@ def after_many_heartbeats(queued: int) -> tuple[Driver, int]:
     for number in range(queued):
         driver.submit(request(f"q{number}"))
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
-    return driver, sum(len(planned(driver, events.CapacityFreed(slots=40))) for _ in range(HEARTBEATS))
+    return driver, sum(len(planned(driver, events.CapacityFreed(vacancies=40))) for _ in range(HEARTBEATS))
 
 
 def test_heartbeats_of_full_workers_cost_a_bounded_number_of_plans() -> None:
     driver, plans = after_many_heartbeats(queued=300)
     assert plans <= MAX_FAILED_WAKEUPS + HEARTBEATS  # Beyond the budget, each heartbeat wakes one request.
-    assert planned(driver, events.CapacityFreed(slots=40)) == ["q0"]
+    assert planned(driver, events.CapacityFreed(vacancies=40)) == ["q0"]
     driver.now += BUDGET_WINDOW_MS
-    assert "q100" in planned(driver, events.CapacityFreed(slots=40))
+    assert "q100" in planned(driver, events.CapacityFreed(vacancies=40))
 
 
 def test_capacity_is_filled_in_order_after_the_budget_is_spent() -> None:
     driver, _ = after_many_heartbeats(queued=300)
-    assert planned(driver, events.CapacityFreed(slots=40), fitting="q0") == ["q0"]
+    assert planned(driver, events.CapacityFreed(vacancies=40), fitting="q0") == ["q0"]
     driver.reply()
     assert driver.machine.phase("q1") is Phase.PLANNING
 
 
 def test_a_new_request_passes_a_few_blocked_ones_after_the_budget_is_spent() -> None:
     driver, _ = after_many_heartbeats(queued=3)
-    assert planned(driver, events.CapacityFreed(slots=40)) == ["q0"]
+    assert planned(driver, events.CapacityFreed(vacancies=40)) == ["q0"]
     driver.submit(request("new"))
     first_plan = events.Planned("new", driver.last(effects.PlanRequested).plan_id, FITS)
     assert planned(driver, first_plan, fitting="new") == ["q0", "q1", "q2", "new"]

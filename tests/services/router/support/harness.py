@@ -208,12 +208,12 @@ class Harness:
     def expire_heartbeat(self, worker: ScriptedWorker) -> None:
         """Make a connected worker's heartbeats time out now."""
         monitor = self.router.monitor
-        record = monitor.registry.record(worker.name)
+        record = monitor.tracker.record(worker.name)
         assert record is not None
-        long_ago_ms = monitor.listening_ms() - 2 * monitor.registry.config.expiry_ms
+        long_ago_ms = monitor.listening_ms() - 2 * monitor.tracker.config.expiry_ms
         record.last_heartbeat_ms = long_ago_ms
         record.last_frame_ms = long_ago_ms
-        monitor._apply(monitor.registry.tick(monitor.listening_ms()))
+        monitor._apply(monitor.tracker.tick(monitor.listening_ms()))
 
     async def pool(self) -> pool_pb2.PoolStatus:
         """Return the result of `GetPool`."""

@@ -18,7 +18,7 @@ from segue_router.tunnel_pool.core.inventory import Contour, Transition
 from segue_router.tunnel_pool.core.model import WorkerTarget
 from segue_router.tunnel_pool.core.refill import Dial
 from tests.libs.tunnel.support.harness import TIMEOUT_S
-from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, Harness, published, running_pool
+from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, Harness, running_pool, writers_of
 from tests.support.polling import until
 
 MAX_AWAITS = 200
@@ -137,8 +137,8 @@ async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.Mon
         original = pool._run_writer
         done = asyncio.Event()
         position = 0
-        published_ids: list[int] = []
-        pool._hooks = replace(pool._hooks, on_writer_up=lambda writer: published_ids.append(writer.id))
+        added_ids: list[int] = []
+        pool._hooks = replace(pool._hooks, on_writer_up=lambda writer: added_ids.append(writer.id))
 
         async def run_writer(dial: Dial) -> None:
             nonlocal position
@@ -151,7 +151,7 @@ async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.Mon
                 assert core.replacements.phase(dial.replaces).value == "preparing"
                 await cancel_at(position, original(dial))
             finally:
-                replaced = dial.writer in published_ids
+                replaced = dial.writer in added_ids
                 points.append((position, replaced))
                 try:
                     assert guard_is_free(harness), "a lock was not released"
@@ -164,7 +164,7 @@ async def test_cancelled_replacement_restores_the_victim(monkeypatch: pytest.Mon
                         core.replacements.check()
                         assert victim.active
                         assert dial.writer not in core.inventory
-                        assert dial.writer not in {writer.id for writer in published(pool)}
+                        assert dial.writer not in {writer.id for writer in writers_of(pool)}
                 except AssertionError as error:
                     failures.append(error)
                 if replaced or failures:
@@ -224,7 +224,7 @@ async def _finished(task: asyncio.Task[Any]) -> None:
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_bind_waits_for_the_publication_guard() -> None:
+async def test_bind_waits_for_the_writer_set_guard() -> None:
     async with running_pool(worker_count=1) as harness:
         await harness.wait_connected()
         async with harness.pool._guard:

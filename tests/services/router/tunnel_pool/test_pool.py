@@ -11,7 +11,7 @@ from segue_router.tunnel_pool.core.model import WorkerTarget
 from segue_router.tunnel_pool.core.readiness import ReadinessState
 from segue_router.tunnel_pool.pool import PoolClosingError
 from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT
-from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, Harness, published, running_pool
+from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, Harness, running_pool, writers_of
 from tests.support.polling import until
 
 
@@ -24,7 +24,7 @@ async def echo(harness: Harness, target: WorkerTarget, payload: bytes = b"hello"
 async def test_binds_to_the_requested_worker() -> None:
     async with running_pool(worker_count=3) as harness:
         await harness.wait_connected()
-        by_tunnel = {writer.tunnel.tunnel_id: writer.endpoint.worker for writer in published(harness.pool)}
+        by_tunnel = {writer.tunnel.tunnel_id: writer.endpoint.worker for writer in writers_of(harness.pool)}
         for worker in harness.workers:
             route = await echo(harness, WorkerTarget(worker.name))
             assert by_tunnel[route.tunnel_id] == worker.name
@@ -85,14 +85,14 @@ async def test_held_bind_succeeds_when_a_worker_connects() -> None:
 async def test_routes_reach_only_the_requested_epoch() -> None:
     async with running_pool(worker_count=1) as harness:
         await harness.wait_connected()
-        for writer in published(harness.pool):
+        for writer in writers_of(harness.pool):
             harness.pool.identify(writer.tunnel, 1)
         (await echo(harness, WorkerTarget("w0", epoch=1))).close()
         assert not harness.pool.can_bind(WorkerTarget("w0", epoch=2))
-        old = {writer.id for writer in published(harness.pool)}
+        old = {writer.id for writer in writers_of(harness.pool)}
         harness.workers[0].epoch = 2  # The map lists a new process, while the tunnels lead to the old one.
         harness.observe_all()
-        await until(lambda: not old & {writer.id for writer in published(harness.pool)})
+        await until(lambda: not old & {writer.id for writer in writers_of(harness.pool)})
         await harness.wait_connected()
         assert all(loss.superseded and not loss.orderly for writer, loss in harness.events.lost if writer.id in old)
         (await echo(harness, WorkerTarget("w0", epoch=2))).close()
@@ -128,7 +128,7 @@ async def test_cancelled_bind_leaks_nothing() -> None:
 async def test_swap_lets_open_routes_finish() -> None:
     async with running_pool(worker_count=2) as harness:
         await harness.wait_connected()
-        old = {writer.id for writer in published(harness.pool)}
+        old = {writer.id for writer in writers_of(harness.pool)}
         route = await echo(harness, WorkerTarget("w0"))
         harness.pool.swap()
         await until(lambda: harness.pool.status().pool.generation == 2)
@@ -137,7 +137,7 @@ async def test_swap_lets_open_routes_finish() -> None:
         route.try_send(b"on the old tunnel")
         assert await asyncio.wait_for(route.receive(), TIMEOUT_S) == b"on the old tunnel"
         route.try_send(b"bye")
-        await until(lambda: not old & {writer.id for writer in published(harness.pool)})
+        await until(lambda: not old & {writer.id for writer in writers_of(harness.pool)})
         assert harness.events.closes[route.conn_id][0].reason is CloseReason.DONE
         await harness.assert_no_leaks()
 
@@ -162,7 +162,7 @@ async def test_drain_and_resume_a_worker() -> None:
         assert not harness.pool.can_bind(WorkerTarget("w0"))
         assert any(view.contour is Contour.DRAINING for view in harness.pool.status().pool.writers)
         route.try_send(b"bye")
-        await until(lambda: all(writer.endpoint.worker == "w1" for writer in published(harness.pool)))
+        await until(lambda: all(writer.endpoint.worker == "w1" for writer in writers_of(harness.pool)))
         harness.pool.drain("w0", drained=False)
         await harness.wait_connected()
         await harness.assert_no_leaks()
@@ -225,7 +225,7 @@ async def test_shutdown_refuses_new_routes_and_waits_for_open_ones() -> None:
         assert await asyncio.wait_for(route.receive(), TIMEOUT_S) == b"open routes may finish"
         route.close()
         assert await shutdown
-        assert not published(harness.pool)
+        assert not writers_of(harness.pool)
         # A tunnel that the pool gave up before the shutdown, or while it was being dialed, ends as RETIRED.
         assert {loss.closed.reason for _, loss in harness.events.lost} <= {CloseReason.SHUTDOWN, CloseReason.RETIRED}
         await harness.assert_no_leaks()

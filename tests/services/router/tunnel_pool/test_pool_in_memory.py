@@ -30,7 +30,7 @@ from tests.libs.tunnel.support.callbacks import callback_failures
 from tests.libs.tunnel.support.carriers import MemoryCarrier, pair
 from tests.libs.tunnel.support.harness import TIMEOUT_S
 from tests.libs.tunnel.support.virtual_time import block_loop, settle, virtual_time
-from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, published
+from tests.services.router.tunnel_pool.support.harness import TEST_POLICY, writers_of
 from tests.support.polling import until
 
 
@@ -84,7 +84,7 @@ async def memory_pool(policy: PoolPolicy, config: TunnelConfig | None = None) ->
         harness = MemoryHarness(pool, registry, worker_registry)
         async with pool:
             pool.observe([Endpoint("w0", "memory:w0", ("A",))], 1)
-            await until(lambda: len(published(pool)) == policy.writers_per_endpoint)
+            await until(lambda: len(writers_of(pool)) == policy.writers_per_endpoint)
             yield harness
 
 
@@ -107,7 +107,7 @@ async def test_bind_skips_a_writer_with_a_full_queue() -> None:
     config = TunnelConfig(command_items=1)
     async with memory_pool(TEST_POLICY, config) as harness:
         # The second tunnel has more routes, so the blocked one is tried first although its send queue is full.
-        blocked, busy = published(harness.pool)
+        blocked, busy = writers_of(harness.pool)
         routes = []
         for _ in range(10):
             routes.append(await busy.tunnel.open(b"x"))
@@ -137,16 +137,16 @@ async def test_a_dial_that_is_answered_at_its_timeout_fails_or_keeps_its_tunnel(
     for iterations in range(20):
         async with memory_pool(TEST_POLICY) as harness:
             harness.dial_s = CONNECT_TIMEOUT_S - 0.001
-            published(harness.pool)[0].tunnel.close()
+            writers_of(harness.pool)[0].tunnel.close()
             await harness.answering.wait()
             for _ in range(iterations):
                 await asyncio.sleep(0)
             block_loop(0.002)
             await settle()
 
-            was_replaced = len(published(harness.pool)) == TEST_POLICY.writers_per_endpoint
+            was_replaced = len(writers_of(harness.pool)) == TEST_POLICY.writers_per_endpoint
             outcomes.add("connected" if was_replaced else "timed out")
-            # The pool logs an error if a tunnel fails after it was published.
+            # The pool logs an error if a tunnel fails after it was added.
             assert not [record.message for record in caplog.records if record.levelname == "ERROR"]
     assert outcomes == {"timed out", "connected"}
 
@@ -154,7 +154,7 @@ async def test_a_dial_that_is_answered_at_its_timeout_fails_or_keeps_its_tunnel(
 @virtual_time
 async def test_degraded_writer_is_reported_and_avoided() -> None:
     async with memory_pool(TEST_POLICY) as harness:
-        degraded, healthy = published(harness.pool)
+        degraded, healthy = writers_of(harness.pool)
         degraded.tunnel.health.mark(Degraded.PING_SLOW)
         await until(lambda: [view.degraded for view in harness.pool.status().pool.writers] == [("ping_slow",), ()])
         for _ in range(10):
@@ -175,7 +175,7 @@ async def test_failing_hook_does_not_break_the_pool() -> None:
         with callback_failures() as failures:
             await harness.pool.shutdown(0.1)
         assert failures.called
-        assert not published(harness.pool)
+        assert not writers_of(harness.pool)
 
 
 @virtual_time
@@ -243,7 +243,7 @@ async def test_broken_invariant_is_reported_once() -> None:
 @virtual_time
 async def test_a_swap_closes_its_old_tunnels_a_few_at_a_time() -> None:
     async with memory_pool(TEST_POLICY.updated(writers_per_endpoint=20)) as harness:
-        old = [writer.tunnel for writer in published(harness.pool)]
+        old = [writer.tunnel for writer in writers_of(harness.pool)]
         harness.pool.swap()
         await until(lambda: any(tunnel.closed for tunnel in old))
         assert sum(tunnel.closed is not None for tunnel in old) == 8

@@ -128,7 +128,7 @@ async def test_losing_one_family_resumes_only_its_requests_and_is_reported(lost:
         await until(
             lambda: last_heartbeat_sequence(harness) == worker._sequence, "a heartbeat over the remaining family"
         )
-        assert harness.router.monitor.registry.rejected[Rejection.OLD_SEQUENCE] == 0
+        assert harness.router.monitor.tracker.rejected[Rejection.OLD_SEQUENCE] == 0
         await worker.open(lost)
         await until(lambda: harness.metric("pool_missing_cell_families") == 0, "covered again")
         await until(lambda: min(active(harness)[family] for family in LOOPBACK) >= 2, "two tunnels per family")

@@ -41,9 +41,9 @@ async def test_a_stream_leaves_a_worker_that_has_missed_a_heartbeat() -> None:
         await stream.until(tokens=1)
         old.mute = True
         monitor = harness.router.monitor
-        record = monitor.registry.record(old.name)
+        record = monitor.tracker.record(old.name)
         assert record is not None
-        silent_since_ms = monitor.listening_ms() - monitor.registry.config.unresponsive_ms
+        silent_since_ms = monitor.listening_ms() - monitor.tracker.config.unresponsive_ms
         record.last_heartbeat_ms = silent_since_ms
         record.last_frame_ms = silent_since_ms
         for entry in monitor._tunnels.values():
@@ -68,14 +68,14 @@ async def test_a_worker_that_sends_tokens_but_no_heartbeats_is_alive() -> None:
         job = await harness.worker.next()
         job.accept()
         monitor = harness.router.monitor
-        record = monitor.registry.record(harness.worker.name)
+        record = monitor.tracker.record(harness.worker.name)
         assert record is not None
         harness.worker.mute = True
         sent_ms = monitor.listening_ms()
         job.delta()
         await until(lambda: record.last_frame_ms > sent_ms, "the frame is noticed")
-        record.last_heartbeat_ms -= 2 * monitor.registry.config.expiry_ms
-        assert monitor.registry.tick(monitor.listening_ms()) == []
+        record.last_heartbeat_ms -= 2 * monitor.tracker.config.expiry_ms
+        assert monitor.tracker.tick(monitor.listening_ms()) == []
         job.finish()
         assert (await stream.completed(tokens=2)).served.attempts == 1
 
@@ -132,14 +132,14 @@ async def test_worker_that_never_sends_a_heartbeat_is_reported() -> None:
 
 async def test_heartbeats_continue_when_a_dead_worker_is_listed_at_the_same_address() -> None:
     async with running_worker(heartbeat_s=0.02) as worker, running() as harness:
-        registry = harness.router.monitor.registry
+        tracker = harness.router.monitor.tracker
         name = worker.registration.worker_id
         shared = {"address": worker.target, "family": "ipv4", "epoch": worker.machine.epoch}
         await harness.catalog.put(registration_pb2.Endpoint(worker=name, models=["ab" * 32], **shared))
         await until(lambda: name in harness.router.monitor.fleet.views(), "the first heartbeat")
         await harness.catalog.put(registration_pb2.Endpoint(worker="dead", models=["cd" * 32], **shared))
-        await until(lambda: registry.rejected[Rejection.OTHER_WORKER] > 0, "the dead worker's tunnel is elected")
-        record = registry.record(name)
+        await until(lambda: tracker.rejected[Rejection.OTHER_WORKER] > 0, "the dead worker's tunnel is elected")
+        record = tracker.record(name)
         assert record is not None
         sequence = record.sequence
         await until(lambda: record.sequence > sequence + 3, "further heartbeats")

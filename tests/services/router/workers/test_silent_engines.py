@@ -12,7 +12,7 @@ from tests.support.polling import until
 
 async def report_silence(harness: Harness, worker: ScriptedWorker, share_of_expiry: float) -> None:
     monitor = harness.router.monitor
-    silence_ms = math.ceil(share_of_expiry * monitor.registry.config.expiry_ms)
+    silence_ms = math.ceil(share_of_expiry * monitor.tracker.config.expiry_ms)
     worker.heartbeat = replace(worker.heartbeat, engine_silence_ms=silence_ms)
     worker.send_heartbeat()
     await until(lambda: monitor.fleet.view(worker.name).heartbeat.engine_silence_ms == silence_ms)

@@ -72,7 +72,7 @@ async def test_worker_with_another_roles_certificate_gets_no_tunnel(authority: P
         for _ in range(4):
             await (await harness.ingress.submit()).completed(tokens=4)
         assert not impostor.tunnels and not impostor.jobs
-        assert harness.router.monitor.registry.record("w1") is None
+        assert harness.router.monitor.tracker.record("w1") is None
         assert (await tunnels(harness))["w1"] == 0
         await impostor.kill()
         impostor.transport = authority(Role.WORKER)

@@ -141,7 +141,7 @@ async def test_heartbeats_continue_without_duplicates_after_reelection() -> None
 
             await until(heartbeat_received, "a heartbeat on the new tunnel")
             await wait_connected(harness)
-        assert harness.router.monitor.registry.rejected[Rejection.OLD_SEQUENCE] == 0
+        assert harness.router.monitor.tracker.rejected[Rejection.OLD_SEQUENCE] == 0
         assert harness.metric("worker_losses_total", loss="process") == 0 and harness.metric("workers") == 1
 
 
@@ -186,7 +186,7 @@ async def test_tunnels_learn_a_new_epoch_before_the_map_does() -> None:
         await harness.wait_for_heartbeats(harness.worker)
 
         def identified() -> bool:
-            record = harness.router.monitor.registry.record("w0")
+            record = harness.router.monitor.tracker.record("w0")
             return record is not None and record.epoch == 2 and len(record.tunnels) == 2
 
         await until(identified, "both tunnels have the new epoch")

@@ -13,7 +13,7 @@ from segue.protocol.fences import Fence
 from segue.protocol.messages import DeclineReason
 from segue_router.controller import machine as router
 from segue_router.controller.fences import RouterFence
-from segue_router.routing.discovery import Rejection, WorkerRegistry
+from segue_router.routing.discovery import Rejection, WorkerTracker
 from segue_worker.controller import machine as worker
 from segue_worker.controller.fences import WorkerFence
 from tests.simulator.fuzz.runner import run_seed
@@ -60,21 +60,21 @@ def _without_fence(disabled: RouterFence | WorkerFence) -> AbstractContextManage
 
 
 def _without_rejection(disabled: Rejection) -> AbstractContextManager[Any]:
-    original_rejection = WorkerRegistry._rejection
-    original_opened = WorkerRegistry.tunnel_opened
+    original_rejection = WorkerTracker._rejection
+    original_opened = WorkerTracker.tunnel_opened
 
-    def rejection(self: WorkerRegistry, *arguments: Any) -> Rejection | None:
+    def rejection(self: WorkerTracker, *arguments: Any) -> Rejection | None:
         reason = original_rejection(self, *arguments)
         return None if reason is disabled else reason
 
-    def tunnel_opened(self: WorkerRegistry, tunnel: int, worker_id: str, *arguments: Any) -> Any:
+    def tunnel_opened(self: WorkerTracker, tunnel: int, worker_id: str, *arguments: Any) -> Any:
         if disabled is Rejection.KNOWN_TUNNEL:
             self._tunnels.pop(tunnel, None)
         if disabled is Rejection.OLD_EPOCH:
             self._newest_epochs.pop(worker_id, None)
         return original_opened(self, tunnel, worker_id, *arguments)
 
-    return patch.multiple(WorkerRegistry, _rejection=rejection, tunnel_opened=tunnel_opened)
+    return patch.multiple(WorkerTracker, _rejection=rejection, tunnel_opened=tunnel_opened)
 
 
 def _without_decline(disabled: DeclineReason) -> AbstractContextManager[Any]:

@@ -7,7 +7,7 @@ that carries one request causes this exchange:
 
 Opening a route is called a bind, and takes the binding lock of the route registry. The events that change which
 writers accept routes in one step, `Connected` and `CommitGeneration`, must be sent while the caller holds
-`pool.PublicationGuard`. That is a set of locks which includes the binding lock, so no bind sees half of the change.
+`pool.WriterSetGuard`. That is a set of locks which includes the binding lock, so no bind sees half of the change.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """A dial produced a working tunnel. Must be sent under the `PublicationGuard`, since it adds a writer."""
+    """A dial produced a working tunnel. Must be sent under the `WriterSetGuard`, since it adds a writer."""
 
     writer: WriterId
 
@@ -143,7 +143,7 @@ class SwapGeneration:
 
 @dataclass(frozen=True, slots=True)
 class CommitGeneration:
-    """The answer to `Effects.commit`, sent under the `PublicationGuard`. Ignored if the generation is not ready now."""
+    """The answer to `Effects.commit`, sent under the `WriterSetGuard`. Ignored if the generation is not ready now."""
 
     key: GenerationKey
 
@@ -223,7 +223,7 @@ class Effects:
         cancels: Dials to cancel. Each is answered with `DialAbandoned`.
         dials: Dials to start. Each is answered with `Connected`, `DialFailed` or `DialAbandoned`.
         probes: Endpoints to probe. Each is answered with `ProbeEnded`.
-        commit: A generation for which to acquire the `PublicationGuard` and send `CommitGeneration`.
+        commit: A generation for which to acquire the `WriterSetGuard` and send `CommitGeneration`.
         notices: Messages for the operator.
         readiness: The new readiness, if it changed.
         retry_binds: Whether the requests that wait for a writer should try again.

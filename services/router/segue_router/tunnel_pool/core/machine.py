@@ -919,7 +919,7 @@ class PoolCore:
             if record.active and self.endpoints.get(record.key) is None:
                 raise PoolBugError(f"writer {record.writer} is Active, but endpoint {record.key} is not tracked")
             if record.writer in self.refill.dials:
-                raise PoolBugError(f"writer {record.writer} is published but still being dialed")
+                raise PoolBugError(f"writer {record.writer} is in the pool but still being dialed")
 
         for writer, phase in self.replacements.phases().items():
             victim = self.inventory.get(writer)

@@ -198,7 +198,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(automatic=st.booleans())
     def delay_commits(self, automatic: bool) -> None:
-        """Simulate a long wait for the publication guard, and remember keys to commit late."""
+        """Simulate a long wait for the `WriterSetGuard`, and remember keys to commit late."""
         self.sim.auto_commit = automatic
         self.keys += [effects.commit for effects in self.sim.recent_effects if effects.commit is not None][-3:]
 

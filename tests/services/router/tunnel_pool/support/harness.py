@@ -49,7 +49,7 @@ def short_timers() -> Iterator[None]:
         yield
 
 
-def published(pool: TunnelPool) -> list[Writer]:
+def writers_of(pool: TunnelPool) -> list[Writer]:
     """Return the pool's tunnels that have not ended."""
     return list(pool._writers.values())
 
