@@ -1,11 +1,12 @@
-"""Lose one of two nodes late in three long answers, in Segue, in Dynamo, and behind vllm-router.
+"""Lose one of two nodes late in four long answers, in Segue, in Dynamo, and behind vllm-router.
 
-All three systems run the same vLLM with the same arguments, and have the same RAM on each node and a MinIO for their
-KV cache. Dynamo and vllm-router get those from LMCache. Each trial starts one system afresh, and goes like this:
+All systems run the same vLLM with the same arguments, and have the same RAM on each node and a MinIO for their KV
+cache. Dynamo and vllm-router get those from LMCache. Dynamo runs with and without its structural tags, which decide
+whether it migrates a request that offers tools. Each trial starts one system afresh, and goes like this:
 
 1. Both nodes answer short requests, so that neither has anything left to compile.
-2. While node 1 is hidden from the router, node 0 prefills the three prompts and starts a plain, a JSON and a seeded
-   answer. Node 1 then returns, and has seen none of them.
+2. While node 1 is hidden from the router, node 0 prefills four prompts. It starts a plain answer, one to a request
+   that offers a tool, a JSON answer and a seeded one. Node 1 then returns, and has seen none of them.
 3. When every answer has `fault_tokens`, node 0 is killed, falls silent or is drained.
 4. The client sends a request again if its stream breaks, until all answers are complete.
 5. Node 1 gives the same answers again, undisturbed.
@@ -48,10 +49,10 @@ from segue_worker.models.source import resolve
 from tests.support.engines import vllm_settings
 from tests.support.prompts import PromptGenerator
 
-SYSTEMS = {"segue": "Segue", "dynamo": "Dynamo + LMCache", "vllm-router": "vllm-router + LMCache"}
+SYSTEMS = {"segue": "Segue", "dynamo": "Dynamo", "dynamo-no-tags": "Dynamo, no tags", "vllm-router": "vllm-router"}
 FAULTS = {"kill": "kill -9", "silence": "Silent node", "drain": "Drain"}
 UNDISTURBED = "undisturbed"
-KINDS = {"plain": "Plain", "json": "JSON", "seeded": "Seeded"}
+KINDS = {"plain": "Plain", "tools": "Tools", "json": "JSON", "seeded": "Seeded"}
 OUTCOMES = {"unbroken": "continues", "retried": "starts over", "failed": "fails"}
 
 LOST_NODE = 0
@@ -64,6 +65,15 @@ WARM_UP_ANSWER_TOKENS = 4
 PATIENT_READ_TIMEOUT_S = 120.0
 """The client's timeout where the server notices a silent node itself. A short one would interrupt that recovery."""
 TRIAL_TIMEOUT_S = 900.0
+READ_FILE_TOOL = {
+    "type": "function",
+    "function": {
+        "name": "read_file",
+        "description": "Return the text of a file.",
+        "parameters": {"type": "object", "properties": {"path": {"type": "string"}}, "required": ["path"]},
+    },
+}
+"""The tool of an agent's step. As in a coding agent's requests, it is neither strict nor forced."""
 
 Body = dict[str, Any]
 """A request for a chat completion."""
@@ -197,6 +207,8 @@ class Trial:
             body["max_tokens"] = 2 * length
         else:
             body |= {"min_tokens": length, "max_tokens": length}
+        if kind == "tools":
+            body["tools"] = [READ_FILE_TOOL]
         if kind == "seeded":
             body |= {"temperature": 0.8, "seed": 7}
         return body
@@ -269,8 +281,12 @@ def start_fleet(
     }
     if system == "segue":
         return segue_fleet(settings.model, worker, sink)
-    if system == "dynamo":
+    if system in ("dynamo", "dynamo-no-tags"):
+        worker["vllm_args"] += " --dyn-tool-call-parser hermes"
+        if system == "dynamo-no-tags":
+            worker["vllm_args"] += " --dyn-structural-tag false"
         return dynamo_fleet(http, folder, settings.model, worker, sink, settings.silence_timeout_s)
+    worker["vllm_args"] += " --enable-auto-tool-choice --tool-call-parser hermes"
     # vllm-router drops the client's request for a running count of tokens, so vLLM must send it unasked.
     worker["vllm_args"] += " --enable-force-include-usage"
     # The router then knows of a silent node before the client's timeout ends, so the retry goes to the other node.
@@ -412,7 +428,7 @@ def ranges_cell(pairs: Sequence[tuple[Run, Run]], kind: str) -> str:
 
 
 def show(results: Results) -> None:
-    """Print the table for the README, then the ranges of its times, and then the undisturbed runs."""
+    """Print the verdicts with their median times, then the ranges of those times, and then the undisturbed runs."""
     for cell in (summary_cell, ranges_cell):
         rows = []
         for fault, fault_name in FAULTS.items():

@@ -14,6 +14,8 @@ import httpx2
 
 MAX_TRIES = 5
 _RETRY_DELAY_S = 0.1
+_COMPLETE = ("stop", "length", "tool_calls")
+"""The finish reasons of a complete answer. When vLLM shuts down, it ends its streams with "abort"."""
 
 
 @dataclass
@@ -31,7 +33,7 @@ class Answer:
         arrivals_s: When the client first had one token, two tokens, and so on.
         finished_s: When the last token of the complete answer arrived, or None if no try has completed.
         prompt_tokens: The server's count of the prompt's tokens.
-        text: The text of the latest try.
+        text: The content and the tool calls' arguments of the latest try.
         errors: Why each broken try ended.
         served: Segue's account of how it served the answer, or empty for another server.
     """
@@ -106,7 +108,9 @@ async def _read(reply: httpx2.Response, answer: Answer) -> None:
             answer.record(event["usage"]["completion_tokens"], last_choice_s)
             answer.prompt_tokens = event["usage"]["prompt_tokens"]
             answer.text += choice["delta"].get("content") or ""
+            for call in choice["delta"].get("tool_calls") or ():
+                answer.text += call["function"].get("arguments") or ""
             finish_reason = choice.get("finish_reason") or finish_reason
-    if finish_reason not in ("stop", "length"):  # When vLLM shuts down, it ends its streams with "abort".
+    if finish_reason not in _COMPLETE:
         raise _BrokenStreamError(f"the stream ended with the finish reason {finish_reason}")
     answer.finished_s = last_choice_s

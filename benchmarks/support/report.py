@@ -23,8 +23,8 @@ from tests.support.paths import REPO_ROOT
 
 REPORTS = REPO_ROOT / "reports"
 _START_S = time.monotonic()
-# A list of numbers or a `spread`, as `json.dumps` indents it.
-_NUMBERS = re.compile(r'[\[{]\n(?: +(?:"(?:median|min|max)": )?[-+.\de]+,?\n)+ *[\]}]')
+# A list or an object that contains no other, as `json.dumps` indents it. A report has each on one line.
+_INNERMOST = re.compile(r"[\[{]\n(?:.*[^\[{\n]\n)+? *[\]}]")
 
 _earlier_commands: list[str] = []
 """The commands behind the results that `earlier_systems` has kept."""
@@ -66,7 +66,7 @@ def save_report(name: str, results: Mapping[str, object]) -> str:
         "commands": [*_earlier_commands, _command(name)],
         "results": results,
     }
-    text = _NUMBERS.sub(lambda numbers: json.dumps(json.loads(numbers[0])), json.dumps(report, indent=1))
+    text = _INNERMOST.sub(lambda match: json.dumps(json.loads(match[0])), json.dumps(report, indent=1))
     REPORTS.mkdir(exist_ok=True)
     partial = REPORTS / f"{name}.partial"
     partial.write_text(text + "\n")

@@ -72,7 +72,7 @@ def _all_on_the_first_node(running_requests: Function) -> Function:
 
     async def count(fleet: object, node: int) -> int:
         await running_requests(fleet, node)
-        return 3 if node == 0 else 0
+        return 4 if node == 0 else 0
 
     return count
 
@@ -170,7 +170,7 @@ RUNS = {
         | {"SMALL_GPU_REQUESTS": {"burst": 2}, "SMALL_GPU_ANSWER_TOKENS": (2, 4)},
     ),
     "handover": SmallRun(
-        "--scenarios drain kill recompute slow-drain slow-kill agents --runs 1 --parallel 3 --details",
+        "--scenarios drain kill recompute standby-kill slow-drain slow-kill agents --runs 1 --parallel 3 --details",
         ("scenarios", "kill", "moved_gap", "median"),
         {"benchmarks.support.losses.MAX_IDLE_S": 0, "benchmarks.support.losses.AGENTS_WATCH_S": 0}
         | {"benchmarks.support.losses.TURN_OUTPUT_TOKENS": 4, "benchmarks.support.losses.MIN_STEADINESS": 0}

@@ -52,6 +52,7 @@ def test_a_cell_has_the_verdict_the_gap_and_the_time_added_to_the_last_token() -
     run = run_of(json=answer_of([1, 2], [4, 5, 6, 7]), seeded=answer_of([1, 2, 4, 5], text="other"))
     assert [summary_cell([(run, run_of())], kind) for kind in KINDS] == [
         "continues: 1.0 s, +0.0 s",
+        "continues: 1.0 s, +0.0 s",
         "starts over: 4.0 s, +3.0 s",
         "continues, other text: 2.0 s, +1.0 s",
     ]
@@ -63,13 +64,14 @@ def test_a_cell_counts_the_rounds_that_disagree_and_has_no_times_for_a_failure()
     invalid["json"]["valid"] = False
     assert [summary_cell([(failed, run_of()), (invalid, run_of())], kind) for kind in KINDS] == [
         "fails",
+        "continues: 1.0 s, +0.0 s",
         "continues, invalid in 1 of 2: 1.0 s, +0.0 s",
         "continues: 1.0 s, +0.0 s",
     ]
 
 
 def test_answers_that_could_finish_within_a_drains_notice_fail_the_checks() -> None:
-    drain = run_of() | {"evidence": {"resumed_attempts": 3, "bytes_from_peer": 1}}
+    drain = run_of() | {"evidence": {"resumed_attempts": 4, "bytes_from_peer": 1}}
     results = {"segue": {"1": {"drain": drain | {"undisturbed": run_of()}}}}
     assert failed_checks(Settings(notice_s=1), results) == []
     (failure,) = failed_checks(Settings(notice_s=3), results)
@@ -108,6 +110,13 @@ async def test_the_client_starts_over_after_an_incomplete_stream(
     assert answer.outcome == "retried"
     assert answer.text == "abc"
     assert len(answer.arrivals_s) == 3
+
+
+async def test_the_arguments_of_a_tool_call_count_as_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    choice = {"delta": {"tool_calls": [{"function": {"arguments": "{}"}}]}, "finish_reason": "tool_calls"}
+    answer = await receive_from(monkeypatch, [token(1, "a"), token(2, "") | {"choices": [choice]}])
+    assert answer.outcome == "unbroken"
+    assert answer.text == "a{}"
 
 
 async def test_an_answer_fails_when_every_try_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
