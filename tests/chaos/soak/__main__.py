@@ -26,7 +26,7 @@ from tests.chaos.soak.cluster import SURVIVORS, Rotation, SoakCluster, SoakInjec
 from tests.chaos.soak.load import SoakBackgroundLoad, SoakLoad
 from tests.chaos.soak.plot import draw
 from tests.chaos.soak.samples import Sampler, SoakLog, read_samples
-from tests.chaos.soak.verdict import FULL_MINUTES, failures, figures
+from tests.chaos.soak.verdict import FULL_MINUTES, MIN_TREND_MINUTES, failures, figures, unjudged
 
 
 async def run_soak(seed: int, duration_s: float, state: Path, samples: Path, log: SoakLog, report: Report) -> None:
@@ -64,7 +64,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         "python -m tests.chaos.soak", description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter
     )
-    parser.add_argument("--minutes", type=positive, default=FULL_MINUTES, help="length; the stores level off within 10")
+    parser.add_argument(
+        "--minutes", type=positive, default=FULL_MINUTES, help=f"length; trends need at least {MIN_TREND_MINUTES}"
+    )
     parser.add_argument("--seed", type=int, default=1, help="fixes the faults and the prompts")
     parser.add_argument("--output", type=Path, default=Path("reports"), help="folder for the log, samples and report")
     parser.add_argument("--redraw", action="store_true", help="run nothing, and only plot the samples so far")
@@ -98,7 +100,7 @@ def main() -> int:
         deferred = f"- Retries of chats whose image the bucket could not take: {report.outcomes[Outcome.DEFERRED]}"
         lines = [*lines, "", deferred, *figures(samples)]
         found = [*found, *failures(samples)]
-    text = "\n".join([*lines, "", *verdict(found)]) + "\n"
+    text = "\n".join([*lines, "", *verdict(found), *unjudged(samples)]) + "\n"
     path.with_suffix(".md").write_text(text)
     print(f"\nLog, samples and plot: {path.with_suffix('.*')}\n\n{text}", flush=True)
     if len(samples) > 1:

@@ -27,7 +27,7 @@ from tests.support.wrapping import wrap_spec
 
 SERVICES = ("ingress", "router", "worker", "catalog")
 SURVIVORS = tuple(f"{service}-0" for service in SERVICES)
-_ROUND_S = 300
+ROUND_S = 300
 _DEADLY = ("SIGKILL", "SIGTERM", "hang")
 _SPOT_NOTICE_S = 3.0
 _STORE_ERROR_SHARE = 0.03
@@ -67,7 +67,7 @@ def soak_spec(state: Path) -> ClusterSpec:
 
 def soak_schedule(seed: int, duration_s: float, kinds: Sequence[Kind]) -> list[Fault]:
     """Return rounds of about five minutes. The survivors are frozen, slowed down and cut off, but never killed."""
-    rounds = max(1, round(duration_s / _ROUND_S))
+    rounds = max(1, round(duration_s / ROUND_S))
     kinds = [SPOT_WAVE, *(kind for kind in kinds if kind != KILL_ALL)]
 
     def target(fault: Fault) -> str:

@@ -14,7 +14,7 @@ from tests.chaos.schedule import KILL_ALL, KINDS, SPOT_WAVE, WORKER_FROM_CATALOG
 from tests.chaos.soak.cluster import SURVIVORS, soak_schedule
 from tests.chaos.soak.samples import BUDGETS, JOBS, Sample, read_samples
 from tests.chaos.soak.shortened import CONSTANTS
-from tests.chaos.soak.verdict import failures
+from tests.chaos.soak.verdict import failures, unjudged
 
 REPLICAS = (*SURVIVORS, "worker-1")
 THIRD_QUARTER = slice(46, 68)
@@ -125,6 +125,49 @@ def test_a_job_that_stops_fails_a_run() -> None:
     for sample in samples[40:]:
         sample.jobs["garbage collection"] = 50
     assert list(failures(samples)) == ["garbage collection has stopped in the first half of the run"]
+
+
+def unsteady_run(minutes: int) -> list[Sample]:
+    """Return a run whose totals suffice, but whose second half breaks each rule on trends."""
+    samples = level_run(minutes)
+    for sample in samples[minutes // 2 :]:
+        sample.jobs["garbage collection"] = 50
+        sample.work["worker-1"] = 200
+    for sample in samples[3 * minutes // 4 + 1 :]:
+        sample.stores["etcd keys"] = 1_101
+        del sample.memory["worker-1"]
+    return samples
+
+
+@pytest.mark.parametrize("minutes", [1, 12, 19])
+def test_a_short_run_says_that_its_trends_were_not_judged(minutes: int) -> None:
+    for samples in (level_run(minutes), unsteady_run(minutes)):
+        assert not list(failures(samples))
+        assert unjudged(samples) == ["NOT JUDGED: too short to judge trends; run at least 20 minutes"]
+
+
+@pytest.mark.parametrize("minutes", [20, 30])
+def test_trends_are_judged_from_twenty_minutes_on(minutes: int) -> None:
+    samples = unsteady_run(minutes)
+    assert not unjudged(samples)
+    assert list(failures(samples)) == [
+        "etcd keys: 1,000 in the third quarter, but 1,101 in the last",
+        "worker-1 was out of service for a whole quarter",
+        "garbage collection has stopped in the first half of the run",
+        "worker-0 handled only 5% of its service's requests in the second half",
+    ]
+
+
+def test_the_totals_of_a_short_run_still_count() -> None:
+    samples = level_run(12)
+    samples[-1].faults = 39
+    samples[-1].jobs["garbage collection"] = 0
+    samples[-1].turnovers["SSD"] = 5.9
+    assert list(failures(samples)) == [
+        "only 39 faults were injected instead of 40",
+        "garbage collection came round 0 times instead of 1",
+        "the SSD budget turned over 5.9 times instead of 6",
+    ]
 
 
 def test_the_samples_of_an_interrupted_run_can_be_read(tmp_path: Path) -> None:

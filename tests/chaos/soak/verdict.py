@@ -6,11 +6,17 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 
-from tests.chaos.soak.cluster import SURVIVORS
+from tests.chaos.soak.cluster import ROUND_S, SURVIVORS
 from tests.chaos.soak.samples import BUDGETS, JOBS, Sample
 
 FULL_MINUTES = 90
 MAX_GROWTH = 0.10
+# The stores start empty, and grow until deletions keep up with writes. Responses are kept longest, for five minutes,
+# and faults delay their collection. The stores have levelled off after twice that time.
+_WARM_UP_MINUTES = 10
+# The third quarter must begin after the warm-up. A quarter must also last as long as a round of faults, or its median
+# depends on which faults fell into it.
+MIN_TREND_MINUTES = max(2 * _WARM_UP_MINUTES, math.ceil(4 * ROUND_S / 60))
 # A shorter run needs its share of these.
 _FAULTS = 300
 _JOB_REPEATS = 10
@@ -39,39 +45,16 @@ def levels(samples: Sequence[Sample]) -> dict[str, float]:
 
 def failures(samples: Sequence[Sample]) -> Iterator[str]:
     """Yield the reasons why the run did not pass, apart from those in its `Report`."""
-    last = samples[-1]
-    minutes = round(last.at_s / 60)
-    min_faults = _FAULTS * minutes // FULL_MINUTES
-    if last.faults < min_faults:
-        yield f"only {last.faults} faults were injected instead of {min_faults}"
+    yield from _count_failures(samples[-1])
+    if _can_judge_trends(samples):
+        yield from _trend_failures(samples)
 
-    second, third, fourth = (levels(quarter(samples, number)) for number in (2, 3, 4))
-    for name, before in third.items():
-        # Descriptors vary by more than `MAX_GROWTH` as clients move between replicas. A leak reaches new highs.
-        if name.startswith("descriptors") and fourth[name] <= second[name]:
-            continue
-        if not fourth[name] <= before * (1 + MAX_GROWTH):  # This is negated so that NaN fails.
-            yield f"{name}: {before:,.0f} in the third quarter, but {fourth[name]:,.0f} in the last"
-    unmatched = _measured(quarter(samples, 3)) ^ _measured(quarter(samples, 4))
-    if unmatched:
-        yield f"{', '.join(sorted(unmatched))} was out of service for a whole quarter"
 
-    halfway = samples[len(samples) // 2]
-    min_repeats = _JOB_REPEATS * minutes // FULL_MINUTES
-    for job in JOBS:
-        repeats = last.jobs.get(job, 0)
-        if repeats < min_repeats:
-            yield f"{job} came round {repeats} times instead of {min_repeats}"
-        elif min_repeats and repeats == halfway.jobs.get(job, 0):
-            yield f"{job} has stopped in the first half of the run"
-    min_turnovers = _TURNOVERS * min(1, minutes / _TURNOVER_MINUTES)
-    for budget in BUDGETS:
-        turnovers = last.turnovers[budget]
-        if turnovers < min_turnovers:
-            yield f"the {budget} budget turned over {turnovers:.1f} times instead of {min_turnovers:g}"
-    for name, share in _shares_of_work(samples).items():
-        if share < _MIN_SHARE_OF_WORK:
-            yield f"{name} handled only {share:.0%} of its service's requests in the second half"
+def unjudged(samples: Sequence[Sample]) -> list[str]:
+    """Return the line that follows the verdict if `failures` has left out the trends."""
+    if _can_judge_trends(samples):
+        return []
+    return [f"NOT JUDGED: too short to judge trends; run at least {MIN_TREND_MINUTES} minutes"]
 
 
 def figures(samples: Sequence[Sample]) -> list[str]:
@@ -95,6 +78,50 @@ def figures(samples: Sequence[Sample]) -> list[str]:
         "|---|--:|",
         *(f"| {job} | {last.jobs.get(job, 0)} |" for job in JOBS),
     ]
+
+
+def _can_judge_trends(samples: Sequence[Sample]) -> bool:
+    return bool(samples) and samples[-1].at_s >= 60 * MIN_TREND_MINUTES
+
+
+def _count_failures(last: Sample) -> Iterator[str]:
+    """Check the totals of the whole run, whose minimums follow its length."""
+    minutes = round(last.at_s / 60)
+    min_faults = _FAULTS * minutes // FULL_MINUTES
+    if last.faults < min_faults:
+        yield f"only {last.faults} faults were injected instead of {min_faults}"
+    min_repeats = _JOB_REPEATS * minutes // FULL_MINUTES
+    for job in JOBS:
+        repeats = last.jobs.get(job, 0)
+        if repeats < min_repeats:
+            yield f"{job} came round {repeats} times instead of {min_repeats}"
+    min_turnovers = _TURNOVERS * min(1, minutes / _TURNOVER_MINUTES)
+    for budget in BUDGETS:
+        turnovers = last.turnovers[budget]
+        if turnovers < min_turnovers:
+            yield f"the {budget} budget turned over {turnovers:.1f} times instead of {min_turnovers:g}"
+
+
+def _trend_failures(samples: Sequence[Sample]) -> Iterator[str]:
+    """Check that the second half of the run is steady: nothing grows, jobs go on, and the survivors have work."""
+    second, third, fourth = (levels(quarter(samples, number)) for number in (2, 3, 4))
+    for name, before in third.items():
+        # Descriptors vary by more than `MAX_GROWTH` as clients move between replicas. A leak reaches new highs.
+        if name.startswith("descriptors") and fourth[name] <= second[name]:
+            continue
+        if not fourth[name] <= before * (1 + MAX_GROWTH):  # This is negated so that NaN fails.
+            yield f"{name}: {before:,.0f} in the third quarter, but {fourth[name]:,.0f} in the last"
+    unmatched = _measured(quarter(samples, 3)) ^ _measured(quarter(samples, 4))
+    if unmatched:
+        yield f"{', '.join(sorted(unmatched))} was out of service for a whole quarter"
+
+    halfway = samples[len(samples) // 2]
+    for job, repeats in samples[-1].jobs.items():
+        if repeats == halfway.jobs.get(job, 0):
+            yield f"{job} has stopped in the first half of the run"
+    for name, share in _shares_of_work(samples).items():
+        if share < _MIN_SHARE_OF_WORK:
+            yield f"{name} handled only {share:.0%} of its service's requests in the second half"
 
 
 def _measured(samples: Sequence[Sample]) -> set[str]:
