@@ -24,7 +24,7 @@ The pointer and the records outlive the lease, so that another ingress can claim
 2. Its `commit` moves the records to itself. If their journal is lost, `remove_lost` removes them instead.
 3. `remove_pointer` removes the pointer once no records are left.
 
-When a client deletes a response, `mark_deleted` writes a tombstone: an empty value under `background/responses/`. The
+When a client deletes a response, `write_tombstone` puts an empty value under `background/responses/`. The
 tombstone hides the response if a late write of its result brings the deleted object back.
 """
 
@@ -263,7 +263,7 @@ class Leaseholders:
                 return
         raise BackgroundConflictError
 
-    async def mark_deleted(self, owner: str, response_id: str) -> None:
+    async def write_tombstone(self, owner: str, response_id: str) -> None:
         """Write a response's tombstone, and take the response away from its leaseholder.
 
         The tombstone of a response that has ended gets an etcd lease of three hours.
@@ -288,14 +288,14 @@ class Leaseholders:
                 return
         raise BackgroundConflictError
 
-    async def mark_all_deleted(self, owner: str) -> None:
-        """Call `mark_deleted` for each running response of a tenant."""
+    async def write_tombstones_of_running(self, owner: str) -> None:
+        """Call `write_tombstone` for each running response of a tenant."""
         async for page in self._etcd.scan(self._keys.running_responses(owner)):
             for stored in page:
                 if not _is_tombstone(stored):
-                    await self.mark_deleted(owner, last_part(stored.key))
+                    await self.write_tombstone(owner, last_part(stored.key))
 
-    async def scan_deleted(self) -> AsyncIterator[dict[ResponseRef, KeyValue]]:
+    async def scan_tombstones(self) -> AsyncIterator[dict[ResponseRef, KeyValue]]:
         """Yield the tombstones of all tenants, in pages that may be empty."""
         async for page in self._etcd.scan(self._keys.all_running_responses):
             tombstones = {}

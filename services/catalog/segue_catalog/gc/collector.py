@@ -242,7 +242,7 @@ class Collector:
         if not run.dry_run:
             # Background responses stop first, because a takeover by another ingress would be a new request, which
             # stores the tenant's chunks again.
-            await Leaseholders(run.etcd, run.keys).mark_all_deleted(request.owner)
+            await Leaseholders(run.etcd, run.keys).write_tombstones_of_running(request.owner)
             # The workers are notified before the bucket is touched, so that they purge even if the store is down.
             await self._cleanup.order_purge(request.owner)
 

@@ -56,7 +56,7 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
     reason = maintenance_pb2.COLLECT_REASON_PURGED if purged_owner else maintenance_pb2.COLLECT_REASON_OLD_RESPONSE
     leaseholders = Leaseholders(run.etcd, run.keys)
     if purged_owner and not run.dry_run:
-        await leaseholders.mark_all_deleted(purged_owner)
+        await leaseholders.write_tombstones_of_running(purged_owner)
     # Step 3 compares with these counts to find the bytes written meanwhile. Without an owner, all counts are read.
     counts_before = await read_counts(run, run.keys.response_byte_count(purged_owner))
 
@@ -144,13 +144,13 @@ async def _purge_strays_and_write_tombstones(
     # Ages are measured from the newest object, because the store's clock may disagree with the catalog's.
     newest_ms = max(listed.modified_ms for listed in page)
     recent = {item.response for item in objects if newest_ms < item.listed.modified_ms + _MAX_FINISH_MS}
-    await gather((leaseholders.mark_deleted(*response) for response in recent), limit=CONCURRENT_REQUESTS)
+    await gather((leaseholders.write_tombstone(*response) for response in recent), limit=CONCURRENT_REQUESTS)
 
 
 async def remove_deleted_responses(run: Run) -> Phase:
     """Delete the objects of the responses that have a tombstone, and then let the tombstones expire."""
     leaseholders = Leaseholders(run.etcd, run.keys)
-    async for tombstones in leaseholders.scan_deleted():
+    async for tombstones in leaseholders.scan_tombstones():
         refused = await run.delete([response_key(response.owner, response.id) for response in tombstones])
         if not refused and not run.dry_run:
             await leaseholders.expire_tombstones(list(tombstones.values()))

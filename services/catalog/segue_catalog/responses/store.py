@@ -151,7 +151,7 @@ class ResponseStore:
         decoded = await self._decode(key, data)
 
         if decoded and decoded.reply.job:  # Only a background response has a job.
-            await self._leaseholders.mark_deleted(request.owner, request.id)  # This writes the tombstone.
+            await self._leaseholders.write_tombstone(request.owner, request.id)
             async for spills in self._store.list(spill_prefix(request.owner, request.id)):
                 for spill in spills:
                     await self._store.remove(spill.key)
