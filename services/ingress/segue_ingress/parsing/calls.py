@@ -266,37 +266,53 @@ class CallReader:
 
         self._under_grammar = self._plan.needs_grammar
         self._pending_name = None
-        has_header = False
-        try:
-            try:
-                yield from self._expect(self.start)
-                yield from scanner.accept(self.start)  # The model may have doubled it.
-                has_header = True
-                text_start = scanner.position
-                self._reset_for_next_call(after_token=self._start_is_token)
-                yield from self._read_or_repair(self._read_first_calls(is_announced=True))
-            except _NotACallError:
-                if self._open_call is not None:
-                    raise DoubtfulCallError from None
-                if is_declared:
-                    self._pending_name = recipient
-                if (yield from scanner.accept_cut()):
-                    yield from self._handle_non_call(is_marked_as_call=True)
-                    return True
-                if has_header and self._pending_name is not None:
-                    self._report_start()
-                    raise DoubtfulCallError from None
-                scanner.rewind(text_start)
-                return False
+        declared_recipient = recipient if is_declared else None
+        if not (yield from scanner.accept(self.start)):
+            if (yield from scanner.accept_cut()):  # A limit has truncated the header.
+                self._pending_name = declared_recipient
+                yield from self._handle_non_call(is_marked_as_call=True)
+                return True
+            scanner.rewind(text_start)
+            return False
+        yield from scanner.accept(self.start)  # The model may have doubled it.
 
-            # Text that follows within the message is the rest of a value, or of a quotation around the call.
-            has_more = not (yield from scanner.accept_cut()) and (yield from scanner.peek())
-            if has_more and not (yield from self._at_next_message()):
-                raise DoubtfulCallError
+        try:
+            is_call = yield from self._read_addressed_body(declared_recipient)
         except DoubtfulCallError:
             self._retract_call()
             raise
         self._complete_call()
+        return is_call
+
+    def _read_addressed_body(self, declared_recipient: str | None) -> Reading[bool]:
+        """Read a message after its header, and return whether it was a call. If not, nothing is consumed.
+
+        Args:
+            declared_recipient: The name in the header, if the request has such a tool.
+        """
+        scanner = self._scanner
+        body_start = scanner.position
+        self._reset_for_next_call(after_token=self._start_is_token)
+        try:
+            yield from self._read_or_repair(self._read_first_calls(is_announced=True))
+        except _NotACallError:
+            if self._open_call is not None:
+                raise DoubtfulCallError from None
+            if declared_recipient is not None:
+                self._pending_name = declared_recipient
+            if (yield from scanner.accept_cut()):
+                yield from self._handle_non_call(is_marked_as_call=True)
+                return True
+            if self._pending_name is not None:
+                self._report_start()
+                raise DoubtfulCallError from None
+            scanner.rewind(body_start)
+            return False
+
+        # Text that follows within the message is the rest of a value, or of a quotation around the call.
+        has_more = not (yield from scanner.accept_cut()) and (yield from scanner.peek())
+        if has_more and not (yield from self._at_next_message()):
+            raise DoubtfulCallError
         return True
 
     def _read_recipient(self) -> Reading[str]:
