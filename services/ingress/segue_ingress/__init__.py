@@ -4,8 +4,7 @@ The ingress turns text into token ids, submits them to a router and streams the 
 A chat takes this path, of which `openai.chat.create_chat_completion` is the outline:
 
     http.endpoint.Endpoint                 gives the request an id, a span and a log line, and calls the handler
-      ApiContext.authenticate              checks the API key and the tenant's limits
-      Exchange.read_json                   reads and validates the body
+      ApiContext.authenticate_and_read     checks the API key and the tenant's limits, and reads and validates the body
       ChatBody.to_request                  translates it to an `InferenceRequest`
       inference.generation.prepare         tokenizes the prompt, and builds the request for the routers
       Generation.run                       for each choice:

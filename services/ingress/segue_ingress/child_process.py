@@ -4,7 +4,7 @@ The grammar compiler and the image decoder use this. A thread is not enough, bec
 in memory, and its stack overflow ends the whole process.
 
 The child reads pickled requests on stdin, and answers each with one line of text. It ends with stdin, or when a request
-exceeds its limits. `ChildProcess` is the ingress's end, and the child runs `serve`.
+exceeds its limits.
 """
 
 from __future__ import annotations

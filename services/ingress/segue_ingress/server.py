@@ -1,7 +1,6 @@
 """Build the ingress from its components, keep its readiness current and shut it down gracefully.
 
-`segue.service.lifecycle` calls `build` once at startup. The ingress has no main loop of its own: uvicorn starts a task
-for each request, whose path the package's docstring shows.
+The ingress has no main loop of its own: uvicorn starts a task for each request.
 """
 
 from __future__ import annotations

@@ -1,22 +1,7 @@
 """The pydantic models of the content blocks and tools in a request to Anthropic's Messages API.
 
-`anthropic/conversation.py` turns the parsed blocks into chat messages. A block that becomes part of a message's content
-has a `text` attribute. `Body` is a strict, immutable pydantic model. The fields use these annotations:
-
-    Metadata    The field is accepted and has no effect.
-    Ignored     The same, but a response header tells the client that the field was ignored.
-    Items[X]    A list of X.
-
-Clients repeat their history in every request, so refusing one old block would end the conversation. A block that Segue
-cannot serve is therefore replaced with an `Omitted`, whose `text` is a short note for the model. In the type
-
-    Annotated[OrOmitted | TextBlock, omit_other_types("text")]
-
-the validator `omit_other_types` does the replacing, and `OrOmitted` lets its result pass as the field's value:
-
-    {"type": "text", "text": "Hi"}   becomes a `TextBlock`
-    {"type": "audio", ...}           becomes an `Omitted`
-    {"type": "text", "text": 3}      is refused, because it is an invalid block of a served type
+A block that becomes part of a message's content has a `text` attribute. A block that Segue cannot serve is replaced
+with an `Omitted` (see `http.omissions`).
 """
 
 from __future__ import annotations
@@ -27,16 +12,16 @@ from typing import Annotated, Any, ClassVar, Literal, Protocol
 from pydantic import BeforeValidator, Field
 
 from segue_ingress.conversation.messages import Part, join_parts
-from segue_ingress.http.fields import Body, Ignored, Items, Metadata
+from segue_ingress.http.fields import Body, FailFastList, IgnoredAndReported, SilentlyIgnored
 from segue_ingress.http.omissions import (
     AllowedCallers,
-    OrOmitted,
-    keep_images,
+    OmittedInstance,
     object_as_text,
     omit_hosted_tools,
     omit_if,
     omit_other_types,
-    part_of,
+    parse_image_parts,
+    text_or_image,
 )
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
 
@@ -56,7 +41,7 @@ def join_text(content: str | Iterable[_HasText]) -> str:
 
 def join_blocks(blocks: Iterable[_HasText]) -> list[Part]:
     """Like `join_text`, for blocks that may be images. Each `Part` of the result is a text or an image."""
-    parts = [part_of(block) for block in blocks]
+    parts = [text_or_image(block) for block in blocks]
     return join_parts([part for part in parts if part], "\n\n")
 
 
@@ -68,22 +53,22 @@ def paragraphs(texts: Iterable[str]) -> str:
 class Cacheable(Body):
     """An object that may mark a cache breakpoint. Segue needs none, because it caches every prefix."""
 
-    cache_control: Metadata = None
+    cache_control: SilentlyIgnored = None
 
 
 class TextBlock(Cacheable):
     type: Literal["text"]
     text: str = ""
-    citations: Metadata = None
+    citations: SilentlyIgnored = None
 
 
-TextContent = str | Items[Annotated[OrOmitted | TextBlock, omit_other_types("text")]]
+TextContent = str | FailFastList[Annotated[OmittedInstance | TextBlock, omit_other_types("text")]]
 
 
 class TextSource(Body):
     type: Literal["text"]
     data: str
-    media_type: Metadata = None
+    media_type: SilentlyIgnored = None
 
 
 class ContentSource(Body):
@@ -96,7 +81,7 @@ class DocumentBlock(Cacheable):
     source: Annotated[TextSource | ContentSource, _BY_TYPE]
     title: str = ""
     context: str = ""
-    citations: Ignored = None
+    citations: IgnoredAndReported = None
 
     @property
     def text(self) -> str:
@@ -109,7 +94,7 @@ class SearchResultBlock(Cacheable):
     title: str
     source: str
     content: TextContent
-    citations: Ignored = None
+    citations: IgnoredAndReported = None
 
     @property
     def text(self) -> str:
@@ -140,7 +125,7 @@ def _omit_other_types_and_files(*served: str) -> BeforeValidator:
 
 
 _ResultBlock = Annotated[
-    OrOmitted | Annotated[TextBlock | DocumentBlock | SearchResultBlock | ToolReferenceBlock, _BY_TYPE],
+    OmittedInstance | Annotated[TextBlock | DocumentBlock | SearchResultBlock | ToolReferenceBlock, _BY_TYPE],
     _omit_other_types_and_files("text", "document", "search_result", "tool_reference"),
 ]
 
@@ -148,12 +133,14 @@ _ResultBlock = Annotated[
 class ToolResultBlock(Cacheable):
     type: Literal["tool_result"]
     tool_use_id: str
-    # `keep_images` turns image blocks into `ImagePart`s, which the model may see. `object_as_text` accepts a JSON
+    # `parse_image_parts` turns image blocks into `ImagePart`s, which the model may see. `object_as_text` accepts a JSON
     # object in place of the string, and serializes it.
-    content: Annotated[str | Items[_ResultBlock], BeforeValidator(object_as_text), BeforeValidator(keep_images)] = ""
+    content: Annotated[
+        str | FailFastList[_ResultBlock], BeforeValidator(object_as_text), BeforeValidator(parse_image_parts)
+    ] = ""
     is_error: bool = False
     status: str = ""
-    toolset_name: Metadata = None
+    toolset_name: SilentlyIgnored = None
 
     @property
     def parts(self) -> list[Part]:
@@ -169,8 +156,8 @@ class ToolUseBlock(Cacheable):
     id: str
     name: str
     input: Any = Field(default_factory=dict)
-    caller: Metadata = None
-    toolset_name: Metadata = None
+    caller: SilentlyIgnored = None
+    toolset_name: SilentlyIgnored = None
 
 
 class ThinkingBlock(Cacheable):
@@ -188,7 +175,7 @@ class RedactedThinkingBlock(Cacheable):
     """Reasoning that only Anthropic can decrypt. It is left out of the prompt."""
 
     type: Literal["redacted_thinking"]
-    data: Metadata = None
+    data: SilentlyIgnored = None
 
 
 class CompactionBlock(Cacheable):
@@ -196,8 +183,8 @@ class CompactionBlock(Cacheable):
 
     type: Literal["compaction"]
     text: str = Field("", alias="content")
-    encrypted_content: Metadata = None
-    signature: Metadata = None
+    encrypted_content: SilentlyIgnored = None
+    signature: SilentlyIgnored = None
 
 
 class CustomTool(Cacheable):
@@ -207,13 +194,13 @@ class CustomTool(Cacheable):
     name: Name
     description: str = ""
     input_schema: dict[str, Any]
-    input_examples: Items[dict[str, Any]] = Field(default_factory=list)
+    input_examples: FailFastList[dict[str, Any]] = Field(default_factory=list)
     strict: bool = False
-    eager_input_streaming: Metadata = None
+    eager_input_streaming: SilentlyIgnored = None
     allowed_callers: AllowedCallers = None  # If it is given, it must include "direct", which means the model.
 
 
-AnyTool = Annotated[OrOmitted | CustomTool, omit_hosted_tools("custom")]
+AnyTool = Annotated[OmittedInstance | CustomTool, omit_hosted_tools("custom")]
 """A client's tool, or an omitted hosted tool. That is a tool that Anthropic would run itself, such as web search."""
 
 
@@ -237,12 +224,12 @@ class ToolChangeBlock(Cacheable):
 _ANY_ROLE_TYPES = ("text", "compaction", "tool_addition", "tool_removal")
 _AnyRoleBlock = TextBlock | CompactionBlock | ToolChangeBlock
 
-SystemBlock = Annotated[OrOmitted | Annotated[_AnyRoleBlock, _BY_TYPE], omit_other_types(*_ANY_ROLE_TYPES)]
+SystemBlock = Annotated[OmittedInstance | Annotated[_AnyRoleBlock, _BY_TYPE], omit_other_types(*_ANY_ROLE_TYPES)]
 UserBlock = Annotated[
-    OrOmitted | Annotated[_AnyRoleBlock | DocumentBlock | SearchResultBlock | ToolResultBlock, _BY_TYPE],
+    OmittedInstance | Annotated[_AnyRoleBlock | DocumentBlock | SearchResultBlock | ToolResultBlock, _BY_TYPE],
     _omit_other_types_and_files(*_ANY_ROLE_TYPES, "document", "search_result", "tool_result"),
 ]
 AssistantBlock = Annotated[
-    OrOmitted | Annotated[_AnyRoleBlock | ToolUseBlock | ThinkingBlock | RedactedThinkingBlock, _BY_TYPE],
+    OmittedInstance | Annotated[_AnyRoleBlock | ToolUseBlock | ThinkingBlock | RedactedThinkingBlock, _BY_TYPE],
     omit_other_types(*_ANY_ROLE_TYPES, "tool_use", "thinking", "redacted_thinking"),
 ]

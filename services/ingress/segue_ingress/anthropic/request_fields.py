@@ -1,10 +1,7 @@
 """The bodies of POST /v1/messages and POST /v1/messages/count_tokens, including their beta fields.
 
-A field is served, accepted without effect (`Metadata`), or refused with a 400 (`unsupported`). An undeclared field is
-ignored, and named in a response header. `http.fields` has these annotations.
-
-Hints that Segue does not follow, such as a tool's `defer_loading`, are left undeclared on purpose, because refusing
-them would lock out Claude Code. So is `mcp_servers`, which lists tools that the provider would run.
+Hints that Segue does not follow, such as a tool's `defer_loading`, are left undeclared so that they are ignored,
+because refusing them would lock out Claude Code. So is `mcp_servers`, which lists tools that the provider would run.
 
 Media that the model cannot see is replaced with a note and never refused, because Claude Code would merge the refused
 message into the user's next one.
@@ -28,8 +25,14 @@ from segue_ingress.anthropic.blocks import (
     UserBlock,
 )
 from segue_ingress.conversation.constraints import NamedTool, ToolChoice
-from segue_ingress.http.fields import Body, ImagePart, Items, Metadata, SaltedBody, invalid, unsupported
-from segue_ingress.http.omissions import OrOmitted, check_forced_call, keep_images, kept, omit_other_types
+from segue_ingress.http.fields import Body, FailFastList, ImagePart, SaltedBody, SilentlyIgnored, invalid, refuse_if_set
+from segue_ingress.http.omissions import (
+    OmittedInstance,
+    check_forced_call,
+    omit_other_types,
+    parse_image_parts,
+    without_omitted,
+)
 from segue_ingress.inference.request import MAX_STOP_CHARACTERS, MAX_STOP_STRINGS
 
 _StopSequence = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARACTERS)]
@@ -37,17 +40,17 @@ _StopSequence = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARACTER
 
 class UserMessage(Cacheable):
     role: Literal["user"]
-    content: Annotated[str | Items[UserBlock], BeforeValidator(keep_images)]
+    content: Annotated[str | FailFastList[UserBlock], BeforeValidator(parse_image_parts)]
 
 
 class AssistantMessage(Cacheable):
     role: Literal["assistant"]
-    content: str | Items[AssistantBlock] = ""
+    content: str | FailFastList[AssistantBlock] = ""
 
 
 class SystemMessage(Cacheable):
     role: Literal["system"]
-    content: str | Items[SystemBlock] = ""
+    content: str | FailFastList[SystemBlock] = ""
     clear_at: Literal["next_user_message", "never"] = "never"
 
 
@@ -95,16 +98,18 @@ class ClearThinking(Body):
 
 
 class ContextManagement(Body):
-    edits: Items[Annotated[OrOmitted | ClearThinking, omit_other_types("clear_thinking_20251015")]] | None = None
+    edits: (
+        FailFastList[Annotated[OmittedInstance | ClearThinking, omit_other_types("clear_thinking_20251015")]] | None
+    ) = None
 
 
 class PromptBody(Cacheable, SaltedBody):
     """The body of POST /v1/messages/count_tokens."""
 
     model: Name
-    messages: Annotated[Items[_Message], Field(min_length=1)]
+    messages: Annotated[FailFastList[_Message], Field(min_length=1)]
     system: TextContent = ""
-    tools: Items[AnyTool] = Field(default_factory=list)
+    tools: FailFastList[AnyTool] = Field(default_factory=list)
     tool_choice: ToolChoiceConfig = ToolChoiceConfig(type="auto")
     thinking: ThinkingConfig | None = None
     output_config: OutputConfig = OutputConfig()
@@ -113,7 +118,7 @@ class PromptBody(Cacheable, SaltedBody):
     context_management: ContextManagement | None = None
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
 
-    speed: Metadata = None
+    speed: SilentlyIgnored = None
 
     @model_validator(mode="after")
     def _check_omissions(self) -> Self:
@@ -136,7 +141,7 @@ class PromptBody(Cacheable, SaltedBody):
 
     def offered_tools(self) -> list[CustomTool]:
         """Return the client's tools, after the additions and removals in the messages."""
-        tools = {tool.name: tool for tool in kept(self.tools)}
+        tools = {tool.name: tool for tool in without_omitted(self.tools)}
         is_offered = {}  # By name, the outcome of the last change. A tool without a change is offered.
         blocks = (block for message in self.messages if isinstance(message.content, list) for block in message.content)
         for block in blocks:
@@ -156,19 +161,22 @@ class MessagesBody(PromptBody):
 
     max_tokens: Annotated[int, Field(ge=0)]
     stream: bool = False
-    stop_sequences: Items[_StopSequence] = Field(default_factory=list, max_length=MAX_STOP_STRINGS)
+    stop_sequences: FailFastList[_StopSequence] = Field(default_factory=list, max_length=MAX_STOP_STRINGS)
     temperature: Annotated[float, Field(ge=0, le=2)] | None = None
     top_p: Annotated[float, Field(ge=0, le=1)] | None = None
     top_k: Annotated[int, Field(ge=-1)] | None = None
 
-    metadata: Metadata = None
-    service_tier: Metadata = None
-    billing_policy: Metadata = None
+    metadata: SilentlyIgnored = None
+    service_tier: SilentlyIgnored = None
+    billing_policy: SilentlyIgnored = None
     # These apply only after a refusal by a safety classifier, and Segue has none.
-    fallbacks: Metadata = None
-    fallback_credit_token: Metadata = None
+    fallbacks: SilentlyIgnored = None
+    fallback_credit_token: SilentlyIgnored = None
 
-    container: Annotated[Any, unsupported("there is no code execution")] = None
-    compaction: Annotated[Any, unsupported("the client must compact its own conversation")] = None
-    resumption: Annotated[Any, unsupported("a prefill continues an answer instead", {"type": "disabled"})] = None
-    thread: Annotated[Any, unsupported("only /v1/responses stores conversations")] = None
+    container: Annotated[Any, refuse_if_set("there is no code execution")] = None
+    compaction: Annotated[Any, refuse_if_set("the client must compact its own conversation")] = None
+    resumption: Annotated[
+        Any,
+        refuse_if_set("a prefill continues an answer instead", neutral={"type": "disabled"}),
+    ] = None
+    thread: Annotated[Any, refuse_if_set("only /v1/responses stores conversations")] = None

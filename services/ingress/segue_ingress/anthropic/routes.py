@@ -1,8 +1,4 @@
-"""The routes of Anthropic's Messages API, their handlers and their error format.
-
-A handler gets the ingress's shared services (`ApiContext`), and one HTTP request with its response (`Exchange`). It
-translates the body into an `InferenceRequest`, which `inference` runs in the same way for every API.
-"""
+"""The routes of Anthropic's Messages API, their handlers and their error format."""
 
 from __future__ import annotations
 
@@ -37,9 +33,7 @@ _ERROR_TYPES = {
 async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Generate the assistant's next message, in Anthropic's format."""
     exchange.response.headers["request-id"] = exchange.request_id
-    tenant = api.authenticate(exchange, generates=True)
-    body = await exchange.read_json(MessagesBody)
-    tenant = tenant.with_cache_salt(body.cache_salt)
+    tenant, body = await api.authenticate_and_read(exchange, MessagesBody, generates=True)
     images = await take_images(api, exchange, tenant, body.model)
     request = await exchange.offload_if_large(partial(_to_request, body))
     generation = await prepare(api, exchange, tenant, request, images)
@@ -61,9 +55,7 @@ async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | 
 async def count_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """Count the prompt tokens of a request to /v1/messages."""
     exchange.response.headers["request-id"] = exchange.request_id
-    tenant = api.authenticate(exchange)
-    body = await exchange.read_json(PromptBody)
-    tenant = tenant.with_cache_salt(body.cache_salt)
+    tenant, body = await api.authenticate_and_read(exchange, PromptBody)
     model = await api.find_model(body.model, exchange)
     await take_images(api, exchange, tenant, body.model, counting=True)
     conversation = await exchange.offload_if_large(partial(to_conversation, body))

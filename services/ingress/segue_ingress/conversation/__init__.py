@@ -2,6 +2,6 @@
 
 - `messages` is the conversation, and `constraints` is what a request may demand of the answer.
 - `formats` describes how model families write tool calls and reasoning.
-- `plan` is the expected shape of one request's answers. Both its grammar and its parser are made from it.
+- `plan` is the expected shape of one request's answers.
 - `json_text` parses the JSON that clients send.
 """

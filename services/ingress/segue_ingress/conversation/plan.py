@@ -1,8 +1,7 @@
 """The expected shape of one request's answers.
 
 `inference.output_plan` derives it from the request and the model. Both the grammar that constrains decoding
-(`grammars`) and the parser of the output (`parsing`) are made from it, so that they agree. It has nothing to do with
-the router's plan.
+(`grammars`) and the parser of the output (`parsing`) are made from it, so that they agree.
 """
 
 from __future__ import annotations

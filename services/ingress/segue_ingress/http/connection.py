@@ -1,11 +1,10 @@
 """Connection limits that uvicorn lacks. They cover the resources that a client can consume outside a request handler.
 
-`server.py` makes uvicorn create a `BoundedProtocol` for each connection. A handler sees only its `Connection`,
-through `connection_of`. All protocols of a server share one `ConnectionTable`, which chooses the connection to close
-when there are too many.
+`server` makes uvicorn create a `BoundedProtocol` for each connection. A handler sees only its `Connection`, through
+`connection_of`.
 
-A request slot is one of the ingress's `max_requests`. A request holds it from authentication to its end, except while
-it uploads its body (`endpoint.Exchange`). To evict a connection is to close it at once, which happens in four cases:
+A connection has a slot while its request holds one of the `max_requests` slots (`endpoint`). It is evicted, which means
+closed at once, in these cases:
 
 - There are too many connections. One without a slot goes first, and then one whose client is behind with reading.
 - Too many connections without a slot hold unread output or pipelined requests.

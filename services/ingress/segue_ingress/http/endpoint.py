@@ -1,22 +1,16 @@
 """The life cycle that every HTTP request shares: request id, tracing, limits, cancellation, errors and logging.
 
 `app` wraps each route's handler in an `Endpoint`. For each request, the endpoint creates an `Exchange` and calls the
-handler with it. The handler then takes three steps:
-
-1. It authenticates with `ApiContext.authenticate`, which calls `Exchange.assign_to` and takes the slots listed below.
-2. It reads its body with `Exchange.read_json`.
-3. It returns a `JsonResponse`, or streams through `Exchange.response`.
+handler with it. The handler authenticates, reads the body, and then returns a `JsonResponse` or streams through
+`Exchange.response`.
 
 If the handler raises, the endpoint reports the error in the API's format. In any case it releases what the request
 holds:
 
-- A request slot, which is one of the ingress's `max_requests`. While the request holds it, its connection is
-  protected from being closed in favour of a new one.
+- A request slot, which is one of the ingress's `max_requests`. The request holds it from authentication on, except
+  while it uploads its body.
 - A tenant slot, which is one of its tenant's `concurrent_requests`.
-- A `MemoryReservation`, which counts the bytes that the request keeps in the ingress's memory.
-
-A `Budget` divides the request slots or the memory among tenants. `offload` runs a CPU-bound step on the prompt thread,
-a single thread whose time the tenants share.
+- A `MemoryReservation`.
 """
 
 from __future__ import annotations

@@ -1,18 +1,17 @@
 """Parse JSON request bodies under the rule that all APIs share (docs/api.md, "The rule for fields").
 
 - Null is the same as an omitted field. So is a blank value, such as `""`, that an optional field does not allow.
-- A field that cannot change the output is declared as `Metadata` and accepted.
-- A known feature that Segue lacks is declared with `unsupported`. It gets a 400, unless its value asks for nothing, as
+- A field that cannot change the output is declared as `SilentlyIgnored` and accepted.
+- A known feature that Segue lacks is declared with `refuse_if_set`. It gets a 400 unless its value asks for nothing, as
   `false` does, or is neutral, as `"best_of": 1` is.
 - If a client would repeat that feature in every later request, so that the 400 would end its conversation, the feature
-  is declared as `Ignored` instead. It is then named in the response header `x-segue-ignored-fields`.
+  is declared as `IgnoredAndReported` instead. It is then named in the response header `x-segue-ignored-fields`.
 - A field that is not declared is ignored, and named in that header too.
 - So are tools that the provider would run (hosted tools), and media and unknown types in a history. The validators of
   `omissions` replace each of these with an `Omitted`.
 
-Each API declares its bodies as subclasses of `Body`. Declare lists as `Items[T]`, and raise `invalid` or `refusal` in
-validators. `Exchange.read_json` calls `parse_object` and `validate_body`, and then builds the header with
-`ignored_fields.collect_ignored`.
+Each API declares its bodies as subclasses of `Body`. Declare lists as `FailFastList[T]`, and raise `invalid` or
+`refusal` in validators.
 """
 
 from __future__ import annotations
@@ -49,9 +48,9 @@ _MAX_CACHE_SALT_CHARACTERS = 1_024
 _BLANKS: tuple[object, ...] = (None, "", [], {}, [""])
 MEDIA_NOTE = "[An image or file was left out here, because this model cannot read it.]"
 
-Items = Annotated[list[T], Field(fail_fast=True)]
+FailFastList = Annotated[list[T], Field(fail_fast=True)]
 """A list whose validation stops at the first bad item. Otherwise pydantic builds an error for each of them."""
-Metadata = Annotated[Any, Field(description="Accepted, and without effect on the output.")]
+SilentlyIgnored = Annotated[Any, Field(description="Accepted, and without effect on the output.")]
 """The type of a field that accepts any value, and is never read."""
 
 
@@ -86,7 +85,7 @@ class Body(BaseModel):
 
 
 class SaltedBody(Body):
-    """A body with a prompt. Its handler must pass `cache_salt` to `Tenant.with_cache_salt` before it uses any cache."""
+    """A body with a prompt. Read it with `ApiContext.authenticate_and_read`, which applies its `cache_salt`."""
 
     cache_salt: str | None = Field(None, max_length=_MAX_CACHE_SALT_CHARACTERS, repr=False)
 
@@ -126,7 +125,7 @@ class Omitted:
     """The placeholder in a parsed body for an object that the model does not see, such as a hosted tool or a file.
 
     Attributes:
-        type: The object's `type`, such as `web_search` or `input_image`. It is empty for an `Ignored` field's value.
+        type: The object's `type`, such as `web_search` or `input_image`, or empty for an ignored field's value.
         name: The name of a tool, if it has one.
         characters: The length of the strings that were dropped, such as an image in base64.
     """
@@ -179,7 +178,7 @@ def _asks_for_nothing(value: object) -> bool:
     return all(map(_asks_for_nothing, value.values())) if isinstance(value, dict) else not value
 
 
-Ignored = Annotated[
+IgnoredAndReported = Annotated[
     Any,
     BeforeValidator(lambda value: None if _asks_for_nothing(value) else Omitted(type="", name=None, characters=0)),
     Field(description="Ignored, and named in a response header unless it is empty."),
@@ -187,21 +186,25 @@ Ignored = Annotated[
 """The type of a field whose value becomes None if it asks for nothing, and otherwise an `Omitted`."""
 
 
-def unsupported(reason: str, *neutral: object) -> BeforeValidator:
-    """Refuse a value that is neither empty nor `neutral`: `best_of: Annotated[Any, unsupported("why", 1)] = None`."""
+def refuse_if_set(reason: str, *, neutral: object = None) -> BeforeValidator:
+    """Return a validator that refuses every value except an empty one and `neutral`, which changes nothing.
+
+    For example, `best_of: Annotated[Any, refuse_if_set("why", neutral=1)] = None` accepts 0 and 1, and refuses 2.
+    """
 
     def check(value: object) -> object:
-        if not _asks_for_nothing(value) and value not in neutral:
+        if not _asks_for_nothing(value) and value != neutral:
             raise refusal(f"{reason}; leave it out")
         return value
 
     # The OpenAPI document lists the accepted values and the reason.
-    documented = WithJsonSchema({"enum": [None, *neutral], "description": f"Not supported: {reason}."})
+    accepted = [None] if neutral is None else [None, neutral]
+    documented = WithJsonSchema({"enum": accepted, "description": f"Not supported: {reason}."})
     return BeforeValidator(check, json_schema_input_type=Annotated[Any, documented])
 
 
-def only_types(*supported: str) -> BeforeValidator:
-    """Refuse an object with another `type`, as in `Annotated[Format, only_types("text")]`."""
+def refuse_other_types(*supported: str) -> BeforeValidator:
+    """Return a validator that refuses an object with any other `type`."""
 
     def check(value: object) -> object:
         kind = value.get("type") if isinstance(value, dict) else None

@@ -1,7 +1,7 @@
 """Estimate a JSON body's memory use before parsing it, since tiny values expand more than twentyfold when parsed.
 
-`Exchange.read_json` calls `measure_json` on every body, and reserves the result. The measurement splits the bytes at
-their quotes, and counts brackets and commas outside the strings. It uses only methods of `bytes`, which run at C speed.
+The measurement splits the bytes at their quotes, and counts brackets and commas outside the strings. It uses only
+methods of `bytes`, which run at C speed.
 """
 
 from __future__ import annotations

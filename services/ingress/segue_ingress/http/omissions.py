@@ -4,8 +4,15 @@ Agents offer hosted tools by default. These are tools that the API's provider ru
 repeat their history in every later request, so a 400 for one old attachment would recur forever.
 
 The APIs' bodies therefore use this module's validators. They put an `Omitted` in the place of a hosted tool, of media
-and of any unknown type in a history, and `ignored_fields` names it in a response header. Whether the model can
-see an image is known only after parsing, so an image becomes an `ImagePart`, and `leave_out` may omit it later.
+and of any unknown type in a history, and `ignored_fields` names it in a response header. In the type
+
+    Annotated[OmittedInstance | TextBlock, omit_other_types("text")]
+
+`omit_other_types` is a `BeforeValidator` that replaces an object of any other type, and `OmittedInstance` lets the
+result pass as the field's value. An invalid object of a served type is still refused.
+
+Whether the model can see an image is known only after parsing, so an image becomes an `ImagePart`, and `leave_out` may
+omit it later.
 """
 
 from __future__ import annotations
@@ -27,20 +34,33 @@ T = TypeVar("T")
 
 _PROCESSOR_OPTIONS = ("min_pixels", "max_pixels", "resized_width", "resized_height")  # Qwen's clients send them.
 
-OrOmitted = Annotated[Omitted, GetPydanticSchema(lambda *_: is_instance_schema(Omitted)), SkipJsonSchema()]
-"""The alternative to declare beside the served types: `Annotated[OrOmitted | Part, omit_other_types("text")]`."""
+OmittedInstance = Annotated[Omitted, GetPydanticSchema(lambda *_: is_instance_schema(Omitted)), SkipJsonSchema()]
+"""pydantic's `InstanceOf[Omitted]`, hidden from the OpenAPI document."""
+
+
+def declared_type(value: object) -> str | None:
+    """Return the `type` of a JSON object, or None if the value is no object or its `type` is no string."""
+    kind = value.get("type") if isinstance(value, dict) else None
+    return kind if isinstance(kind, str) else None
+
+
+def omit(value: dict[str, Any]) -> Omitted:
+    """Return the placeholder for an object that has a `declared_type`."""
+    name = value.get("name")
+    return Omitted(
+        type=abbreviate(value["type"]),
+        name=abbreviate(name) if isinstance(name, str) else None,
+        characters=count_characters(value),
+    )
 
 
 def omit_if(condition: Callable[[dict[str, Any]], object]) -> BeforeValidator:
-    """Omit an object that meets `condition`, which is only given objects whose `type` is a string."""
+    """Return a validator that omits an object if it has a `declared_type` and meets `condition`."""
 
     def replace(value: object) -> object:
-        if not (isinstance(value, dict) and isinstance(value.get("type"), str) and condition(value)):
-            return value
-        name = value.get("name")
-        return Omitted(
-            abbreviate(value["type"]), abbreviate(name) if isinstance(name, str) else None, count_characters(value)
-        )
+        if isinstance(value, dict) and declared_type(value) is not None and condition(value):
+            return omit(value)
+        return value
 
     return BeforeValidator(replace)
 
@@ -61,12 +81,12 @@ def omit_hosted_tools(*served: str) -> BeforeValidator:
     return omit_if(is_hosted)
 
 
-def keep_images(content: object) -> object:
+def parse_image_parts(content: object) -> object:
     """Make an `ImagePart` of each image, in any API's form, in the content of a user's message or a tool's result."""
-    return list(map(_keep_image, content)) if isinstance(content, list) else content
+    return list(map(_parse_image_part, content)) if isinstance(content, list) else content
 
 
-def _keep_image(part: object) -> object:
+def _parse_image_part(part: object) -> object:
     if not isinstance(part, dict):
         return part
     kind = part.get("type") or next(iter(part), None)  # Without a type, the first key names the kind.
@@ -101,7 +121,7 @@ def image_note(reason: str) -> str:
     return f"[An image was left out here, because {reason}.]"
 
 
-def part_of(block: Any) -> Part:
+def text_or_image(block: Any) -> Part:
     """Return the image or the text that the model gets for a content block."""
     return block.shown if isinstance(block, ImagePart) else str(block.text)
 
@@ -121,7 +141,7 @@ AllowedCallers = Annotated[Any, BeforeValidator(_check_callers)]
 """A tool's `allowed_callers`, which must include `direct`, the model itself. Any other caller is a hosted tool."""
 
 
-def kept(entries: Iterable[T | Omitted]) -> list[T]:
+def without_omitted(entries: Iterable[T | Omitted]) -> list[T]:
     """Return the entries that were not omitted."""
     return [entry for entry in entries if not isinstance(entry, Omitted)]
 
@@ -184,7 +204,7 @@ def _new_message_index(roles: Sequence[str]) -> int | None:
 def check_forced_call(candidates: Sequence[object]) -> None:
     """Raise `ApiError` (400) if the tools among which `tool_choice` demands a call are all hosted."""
     first = candidates[0] if candidates else None
-    if isinstance(first, Omitted) and not kept(candidates):
+    if isinstance(first, Omitted) and not without_omitted(candidates):
         message = (
             f"Unsupported parameter 'tool_choice': it demands the hosted tool '{first.type}', which this server cannot "
             "run; use auto, or define a tool that the client runs."

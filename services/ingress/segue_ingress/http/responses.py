@@ -1,7 +1,7 @@
 """Write an HTTP response, either one JSON document or a stream of server-sent events (SSE).
 
-Handlers reach the `ResponseWriter` as `exchange.response`. A stream adds the events of a batch of tokens and then calls
-`flush`, which writes them straight to the socket. Those steps run for every token, so none of them is a coroutine.
+A stream adds the events of a batch of tokens and then calls `flush`, which writes them straight to the socket. Those
+steps run for every token, so none of them is a coroutine.
 """
 
 from __future__ import annotations

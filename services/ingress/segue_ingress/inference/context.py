@@ -1,17 +1,16 @@
-"""The components that all request handlers share, and the first steps of a handler: authentication and the model.
-
-`server.build` creates the one `ApiContext`. An `Exchange` is a single HTTP request, with the resources that it holds.
-"""
+"""The components that all request handlers share, and the first steps of a handler: authentication and the model."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TypeVar
 
 from starlette.requests import Request
 
 from segue_ingress.errors import ApiError, bad_request
 from segue_ingress.grammars.compiler import GrammarCompiler
 from segue_ingress.http.endpoint import Exchange, HttpContext
+from segue_ingress.http.fields import SaltedBody
 from segue_ingress.images.decoding import ImageDecoder
 from segue_ingress.images.store import ImageStore
 from segue_ingress.inference.demand import ModelDemand
@@ -22,6 +21,8 @@ from segue_ingress.upstream.background_store import BackgroundStoreClient
 from segue_ingress.upstream.model_directory import ListedModel, ModelDirectory, ServedModel
 from segue_ingress.upstream.response_store import ResponseStoreClient
 from segue_ingress.upstream.router_client import RouterClient
+
+SaltedBodyT = TypeVar("SaltedBodyT", bound=SaltedBody)
 
 
 @dataclass(kw_only=True)
@@ -119,6 +120,18 @@ class ApiContext(HttpContext):
         if not polls:
             exchange.take_request_slot()
         return tenant
+
+    async def authenticate_and_read(
+        self, exchange: Exchange, schema: type[SaltedBodyT], *, generates: bool = False
+    ) -> tuple[Tenant, SaltedBodyT]:
+        """Authenticate a request that has a prompt, and read its body. The returned tenant has the body's cache salt.
+
+        Raises:
+            ApiError: As `authenticate` and `Exchange.read_json` do.
+        """
+        tenant = self.authenticate(exchange, generates=generates)
+        body = await exchange.read_json(schema)
+        return tenant.with_cache_salt(body.cache_salt), body
 
     def find_tenant(self, request: Request) -> Tenant | None:
         try:

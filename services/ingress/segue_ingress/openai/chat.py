@@ -1,8 +1,4 @@
-"""Handler for POST /v1/chat/completions, and the format of its choices.
-
-The handler translates the body into an `InferenceRequest`. `inference.generation.prepare` renders and tokenizes it, and
-the resulting `Generation` runs it on the cluster. `_ChatFormat` turns that generation's events into OpenAI's JSON.
-"""
+"""Handler for POST /v1/chat/completions, and the format of its choices."""
 
 from __future__ import annotations
 
@@ -37,9 +33,7 @@ from segue_ingress.openai.logprobs import chat_logprobs, prompt_logprobs
 
 async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Generate the assistant's next message. Return None if the response was streamed."""
-    tenant = api.authenticate(exchange, generates=True)
-    body = await exchange.read_json(ChatBody)
-    tenant = tenant.with_cache_salt(body.cache_salt)
+    tenant, body = await api.authenticate_and_read(exchange, ChatBody, generates=True)
     images = await take_images(api, exchange, tenant, body.model)
     request = await exchange.offload_if_large(body.to_request)
     generation = await prepare(api, exchange, tenant, request, images)

@@ -1,15 +1,14 @@
 """The pydantic models of a chat request: its messages, its tools, and the options of the chat template.
 
-`ChatBody.to_request` translates them into an `InferenceRequest`. The annotations come from `http.fields` and
-`http.omissions`:
+`ChatBody.to_request` translates them into an `InferenceRequest`.
 
-- `Metadata` is accepted and has no effect. `Ignored` and undeclared fields are named as ignored in a response header.
-- `unsupported` refuses a field with a 400, unless its value asks for nothing.
-- `OrOmitted` lets an `omit_*` validator replace an item that Segue cannot serve, such as audio or a tool that the
-  provider would run, instead of refusing the request. `kept` returns the other items, and `keep_images` exempts images.
+Clients repeat their history in every request, so refusing one old item would end the conversation. The validators of
+content parts, calls and tools therefore replace an item that Segue cannot serve with an `Omitted`. In a user's content:
 
-pydantic runs the `BeforeValidator`s of an `Annotated` type from the last to the first. The `omit_*` functions return
-such validators, so an item is first normalized, then possibly omitted, and only then validated.
+    {"type": "text", "text": "Hi"}   becomes a `ContentPart`
+    {"type": "image_url", ...}       becomes an `ImagePart`, which the model sees if it can
+    {"type": "input_audio", ...}     becomes an `Omitted`, and the model gets a note instead
+    {"type": "text", "text": 3}      is refused, because it is an invalid part of a served type
 """
 
 from __future__ import annotations
@@ -25,25 +24,25 @@ from segue_ingress.conversation.messages import Conversation, Message, Part, Rol
 from segue_ingress.http.fields import (
     MEDIA_NOTE,
     Body,
-    Ignored,
-    Items,
-    Metadata,
+    FailFastList,
+    IgnoredAndReported,
     Omitted,
+    SilentlyIgnored,
     invalid,
-    only_types,
-    unsupported,
+    refuse_if_set,
+    refuse_other_types,
 )
 from segue_ingress.http.omissions import (
-    OrOmitted,
+    OmittedInstance,
     check_forced_call,
     check_new_message,
-    keep_images,
-    kept,
+    declared_type,
     object_as_text,
+    omit,
     omit_hosted_tools,
-    omit_if,
-    omit_other_types,
-    part_of,
+    parse_image_parts,
+    text_or_image,
+    without_omitted,
 )
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
 from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
@@ -61,32 +60,38 @@ _ROLES: dict[str, Role] = {
 class ContentPart(Body):
     type: Literal["text", "refusal", "thinking"]  # It names the field that has the part's text.
     text: str = ""
-    thinking: str | Items[_Part] = ""  # Mistral nests text parts.
+    thinking: str | FailFastList[_PartOrOmitted] = ""  # Mistral nests text parts.
     refusal: str = ""
-    prompt_cache_breakpoint: Metadata = None
-    cache_control: Metadata = None
+    prompt_cache_breakpoint: SilentlyIgnored = None
+    cache_control: SilentlyIgnored = None
 
 
-def _with_standard_type(part: object) -> object:
+def _with_standard_type(part: dict[str, Any]) -> dict[str, Any]:
     """Give a part its standard `type`, as vLLM does.
 
     The Responses API's `input_text` and `output_text` become `text`. A part without a type, such as
     `{"image_url": ...}`, gets the name of its first key, unless it has a `text`.
     """
-    if not isinstance(part, dict):
-        return part
     kind = part.get("type")
     if not kind:
         kind = "text" if "text" in part else next(iter(part), None)
     return part | {"type": "text" if kind in ("input_text", "output_text") else kind}
 
 
-_Part = Annotated[
-    OrOmitted | ContentPart, omit_other_types("text", "refusal", "thinking"), BeforeValidator(_with_standard_type)
-]
+def _normalize_or_omit_part(value: object) -> object:
+    """Give a part its standard `type`, and omit it unless `ContentPart` has that type."""
+    if not isinstance(value, dict):
+        return value
+    part = _with_standard_type(value)
+    kind = declared_type(part)
+    if kind is not None and kind not in ("text", "refusal", "thinking"):
+        return omit(part)
+    return part
 
 
-ContentPart.model_rebuild()  # It refers to `_Part`, which is defined only now.
+_PartOrOmitted = Annotated[OmittedInstance | ContentPart, BeforeValidator(_normalize_or_omit_part)]
+
+ContentPart.model_rebuild()  # It refers to `_PartOrOmitted`, which is defined only now.
 
 
 def _kind_and_part(part: str | ContentPart | Omitted) -> tuple[str, Part]:
@@ -94,23 +99,23 @@ def _kind_and_part(part: str | ContentPart | Omitted) -> tuple[str, Part]:
     if isinstance(part, ContentPart):
         text = getattr(part, part.type)
         return part.type, text if isinstance(text, str) else "".join(inner.text for inner in text)
-    return "text", part if isinstance(part, str) else part_of(part)
+    return "text", part if isinstance(part, str) else text_or_image(part)
 
 
 class FunctionCall(Body):
     name: str
     arguments: Annotated[str, BeforeValidator(object_as_text)] = "{}"
-    parsed_arguments: Metadata = None
+    parsed_arguments: SilentlyIgnored = None
 
 
 class MessageToolCall(Body):
     id: str = ""
-    type: Metadata = None
+    type: SilentlyIgnored = None
     function: FunctionCall
-    index: Metadata = None
+    index: SilentlyIgnored = None
 
 
-def _custom_call_as_function(call: object) -> object:
+def _custom_call_as_function(call: dict[str, Any]) -> dict[str, Any]:
     """Turn a custom tool's call, whose input is free text, into a function call with the one argument `input`.
 
     Segue makes no such calls, but a conversation that began with another provider may contain them.
@@ -121,42 +126,44 @@ def _custom_call_as_function(call: object) -> object:
     return call
 
 
-def _is_other_kind_of_call(call: dict[str, Any]) -> bool:
-    """Return whether a call is not to a function. A call that has a `function` counts as one, whatever its `type`."""
-    return call["type"] != "function" and not call.get("function")
+def _normalize_or_omit_call(value: object) -> object:
+    """Omit a call that is not to a function. A call that has a `function` counts as one, whatever its `type`."""
+    if not isinstance(value, dict):
+        return value
+    call = _custom_call_as_function(value)
+    kind = declared_type(call)
+    if kind is not None and kind != "function" and not call.get("function"):
+        return omit(call)
+    return call
 
 
-_Call = Annotated[
-    OrOmitted | MessageToolCall,
-    omit_if(_is_other_kind_of_call),
-    BeforeValidator(_custom_call_as_function),
-]
+_CallOrOmitted = Annotated[OmittedInstance | MessageToolCall, BeforeValidator(_normalize_or_omit_call)]
 
 
 class ChatMessage(Body):
     """A message. It may have any field of a response's message, because clients send those back unchanged."""
 
     role: Literal["system", "developer", "user", "assistant", "tool", "function"]
-    content: str | Items[str | _Part] | None = None
+    content: str | FailFastList[str | _PartOrOmitted] | None = None
     name: str | None = None
     refusal: str | None = None
     reasoning: str | None = None
     reasoning_content: str | None = None
-    tool_calls: Items[_Call] | None = None
+    tool_calls: FailFastList[_CallOrOmitted] | None = None
     tool_call_id: str | None = None
     function_call: FunctionCall | None = None
-    annotations: Metadata = None
-    parsed: Metadata = None
-    audio: Ignored = None
+    annotations: SilentlyIgnored = None
+    parsed: SilentlyIgnored = None
+    audio: IgnoredAndReported = None
 
     @field_validator("content", mode="before")
     @classmethod
     def _read_content(cls, value: object, info: ValidationInfo) -> object:
-        """Keep the images of users and tools, and write a tool's result as JSON text if it is an object."""
+        """Parse the images of users and tools, and write a tool's result as JSON text if it is an object."""
         role = info.data.get("role")
         if role in ("tool", "function"):
-            return keep_images(object_as_text(value))
-        return keep_images(value) if role == "user" else value
+            return parse_image_parts(object_as_text(value))
+        return parse_image_parts(value) if role == "user" else value
 
     @model_validator(mode="after")
     def _check_role(self) -> Self:
@@ -175,7 +182,7 @@ class ChatMessage(Body):
         if not any(content):  # The message has no text and no image.
             content = [self.refusal or (MEDIA_NOTE if self.audio else "")]
 
-        calls = [(call.id, call.function) for call in kept(self.tool_calls or ())]
+        calls = [(call.id, call.function) for call in without_omitted(self.tool_calls or ())]
         if self.function_call and not calls:
             calls = [(self.function_call.name, self.function_call)]  # The legacy API pairs results by name.
 
@@ -193,7 +200,8 @@ class ChatMessage(Body):
 def check_new_chat_message(messages: Sequence[ChatMessage]) -> None:
     """Refuse a chat whose newest user message has media that the model cannot see. In older ones it becomes a note."""
     # An empty list of parts counts as missing content, which is refused too.
-    check_new_message("messages", ((_ROLES[m.role], None if m.content == [] else m.content) for m in messages))
+    entries = [(_ROLES[message.role], None if message.content == [] else message.content) for message in messages]
+    check_new_message("messages", entries)
 
 
 class Function(Body):
@@ -208,13 +216,14 @@ class ChatTool(Body):
     function: Function
 
 
-# A tool that the provider would run is left out. A "custom" tool is one that the client relies on, so it is refused.
-_AnyTool = Annotated[OrOmitted | Annotated[ChatTool, only_types("function")], omit_hosted_tools("function", "custom")]
+_FunctionTool = Annotated[ChatTool, refuse_other_types("function")]
+# A tool that the provider would run is omitted. The client relies on a "custom" tool, so that one stays and is refused.
+_ToolOrOmitted = Annotated[OmittedInstance | _FunctionTool, omit_hosted_tools("function", "custom")]
 
 
 class AllowedTools(Body):
     mode: Literal["auto", "required"]
-    tools: Items[_AnyTool]
+    tools: FailFastList[_ToolOrOmitted]
 
 
 class ChatToolChoice(Body):
@@ -229,19 +238,22 @@ class ChatToolChoice(Body):
         return self
 
 
+_ToolChoiceObject = Annotated[ChatToolChoice, refuse_other_types("function", "allowed_tools")]
+
+
 class TemplateFields(Body):
     """The fields, apart from the messages, that determine a chat's prompt."""
 
-    tools: Items[_AnyTool] | None = None
-    functions: Items[Function] | None = None
+    tools: FailFastList[_ToolOrOmitted] | None = None
+    functions: FailFastList[Function] | None = None
     reasoning_effort: Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"] | None = None
 
     # vLLM's extensions
     add_generation_prompt: bool | None = None
     continue_final_message: bool = False
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
-    documents: Items[dict[str, Any]] | None = None
-    chat_template: Annotated[Any, unsupported("only the operator can replace the chat template")] = None
+    documents: FailFastList[dict[str, Any]] | None = None
+    chat_template: Annotated[Any, refuse_if_set("only the operator can replace the chat template")] = None
 
     @model_validator(mode="after")
     def _check_conflicts(self) -> Self:
@@ -252,7 +264,7 @@ class TemplateFields(Body):
         return self
 
     def conversation(self, messages: Sequence[ChatMessage]) -> Conversation:
-        functions = self.functions or [tool.function for tool in kept(self.tools or ())]
+        functions = self.functions or [tool.function for tool in without_omitted(self.tools or ())]
         documents = {"documents": self.documents} if self.documents else {}
         return Conversation(
             messages=[message.to_message() for message in messages],
@@ -266,35 +278,33 @@ class TemplateFields(Body):
 class ChatBody(GenerationBody, TemplateFields):
     """The body of POST /v1/chat/completions. Agents send `verbosity` and `web_search_options`, which are ignored."""
 
-    messages: Items[ChatMessage] = Field(min_length=1)
+    messages: FailFastList[ChatMessage] = Field(min_length=1)
     max_tokens: int | None = Field(None, ge=1)
     max_completion_tokens: int | None = Field(None, ge=1)
     logprobs: bool = Field(False, strict=False)  # Clients confuse it with the number that completions take.
     top_logprobs: TopLogprobs = 0
-    tool_choice: (
-        Literal["auto", "none", "required"] | Annotated[ChatToolChoice, only_types("function", "allowed_tools")]
-    ) = "auto"
+    tool_choice: Literal["auto", "none", "required"] | _ToolChoiceObject = "auto"
     parallel_tool_calls: bool = True
     function_call: Literal["auto", "none"] | Function | None = None
 
-    metadata: Metadata = None
-    store: Metadata = None
-    service_tier: Metadata = None
-    safety_identifier: Metadata = None
-    prediction: Metadata = None
-    prompt_cache_key: Metadata = None
-    prompt_cache_options: Metadata = None
-    prompt_cache_retention: Metadata = None
+    metadata: SilentlyIgnored = None
+    store: SilentlyIgnored = None
+    service_tier: SilentlyIgnored = None
+    safety_identifier: SilentlyIgnored = None
+    prediction: SilentlyIgnored = None
+    prompt_cache_key: SilentlyIgnored = None
+    prompt_cache_options: SilentlyIgnored = None
+    prompt_cache_retention: SilentlyIgnored = None
 
-    audio: Metadata = None  # These are options for audio output, which `modalities` refuses.
-    modalities: Annotated[Any, unsupported("only text is generated", ["text"])] = None
-    moderation: Annotated[Any, unsupported("there is no moderation model")] = None
+    audio: SilentlyIgnored = None  # These are options for audio output, which `modalities` refuses.
+    modalities: Annotated[Any, refuse_if_set("only text is generated", neutral=["text"])] = None
+    moderation: Annotated[Any, refuse_if_set("there is no moderation model")] = None
 
     # vLLM's extensions
     echo: bool = False
     include_reasoning: bool = True
     return_prompt_text: bool = False
-    best_of: Annotated[Any, unsupported("only /v1/completions ranks choices", 1)] = None
+    best_of: Annotated[Any, refuse_if_set("only /v1/completions ranks choices", neutral=1)] = None
 
     @model_validator(mode="after")
     def _check_logprobs(self) -> Self:
@@ -331,7 +341,7 @@ class ChatBody(GenerationBody, TemplateFields):
         choice = self.function_call if self.function_call and self.tool_choice == "auto" else self.tool_choice
         match choice:
             case ChatToolChoice(type="allowed_tools", allowed_tools=AllowedTools(mode=mode, tools=tools)):
-                return mode, [tool.function.name for tool in kept(tools)]
+                return mode, [tool.function.name for tool in without_omitted(tools)]
             case Function(name=name) | ChatToolChoice(function=Function(name=name)):
                 return NamedTool(name), None
         assert isinstance(choice, str)

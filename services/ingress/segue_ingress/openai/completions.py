@@ -15,7 +15,7 @@ from typing import Annotated, Any, Self
 from pydantic import Field, field_validator, model_validator
 
 from segue_ingress.http.endpoint import Exchange, JsonResponse
-from segue_ingress.http.fields import Items, invalid, unsupported
+from segue_ingress.http.fields import FailFastList, invalid, refuse_if_set
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Delta, Finished, Json, Logprob, Started, TextDelta
 from segue_ingress.inference.generation import Generation, prepare
@@ -34,19 +34,19 @@ from segue_ingress.openai.tokenize import decode_prompt
 
 _DEFAULT_MAX_TOKENS = 16  # as in OpenAI's API and vLLM
 _BATCH = Field(min_length=1, max_length=MAX_CHOICES)
-_TokenIds = Annotated[Items[TokenId], Field(min_length=1)]
+_TokenIds = Annotated[FailFastList[TokenId], Field(min_length=1)]
 
 
 class CompletionBody(GenerationBody):
     """The body of POST /v1/completions."""
 
-    prompt: str | _TokenIds | Annotated[Items[str], _BATCH] | Annotated[Items[_TokenIds], _BATCH]
+    prompt: str | _TokenIds | Annotated[FailFastList[str], _BATCH] | Annotated[FailFastList[_TokenIds], _BATCH]
     max_tokens: int | None = Field(None, ge=0)
     logprobs: TopLogprobs | None = None
     echo: bool = False
     best_of: int | None = Field(None, ge=1)
-    suffix: Annotated[Any, unsupported("the prompt itself must use the model's format for insertions")] = None
-    prompt_embeds: Annotated[Any, unsupported("a prompt must be text or token ids")] = None
+    suffix: Annotated[Any, refuse_if_set("the prompt itself must use the model's format for insertions")] = None
+    prompt_embeds: Annotated[Any, refuse_if_set("a prompt must be text or token ids")] = None
 
     @field_validator("logprobs", mode="before")
     @classmethod
@@ -104,9 +104,7 @@ class CompletionBody(GenerationBody):
 
 async def create_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
     """Continue one or more prompts. Return None if the response was streamed."""
-    tenant = api.authenticate(exchange, generates=True)
-    body = await exchange.read_json(CompletionBody)
-    tenant = tenant.with_cache_salt(body.cache_salt)
+    tenant, body = await api.authenticate_and_read(exchange, CompletionBody, generates=True)
     generation = await prepare(api, exchange, tenant, body.to_request())
     await generation.measure_memory(body)
     header = response_header(exchange, generation, "cmpl", "text_completion")

@@ -1,10 +1,7 @@
 """The parts of a response that chats and completions share: its header fields, its usage, and its stream of chunks.
 
-A chunk is one server-sent event of OpenAI's API, and has nothing to do with KV cache. `ChunkStream` sends one for each
-event of a running request (`Generation`), and a `ChunkFormat` supplies the fields in which the two APIs differ.
-
-Each choice's events are `Started`, then deltas (pieces of text, reasoning or a tool call), and then `Finished`.
-`KeepAlive` events fill long silences.
+`ChunkStream` sends a chunk for each event of a `Generation`, and a `ChunkFormat` supplies the fields in which the two
+APIs differ.
 """
 
 from __future__ import annotations

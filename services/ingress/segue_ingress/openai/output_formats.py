@@ -1,7 +1,6 @@
 """The three ways to ask for structured output: `response_format`, and vLLM's `structured_outputs` and `guided_*`.
 
-`OutputFormatFields.constraint` reduces them to one `Constraint`. A field of the type `Metadata` is accepted without
-effect, and `unsupported` refuses one with a 400 (`http.fields`).
+`OutputFormatFields.constraint` reduces them to one `Constraint`.
 """
 
 from __future__ import annotations
@@ -12,12 +11,12 @@ from pydantic import BeforeValidator, Field, model_validator
 from pydantic_core import from_json
 
 from segue_ingress.conversation.constraints import ANY_OBJECT, Choice, Constraint, Grammar, JsonSchema, Regex
-from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
+from segue_ingress.http.fields import Body, FailFastList, SilentlyIgnored, invalid, refuse_if_set, refuse_other_types
 
 # JSON inside a string escapes the limits on the body's values, so it has a limit of its own.
 _MAX_SCHEMA_TEXT_CHARACTERS = 64 << 10
-_FIXED_WHITESPACE = unsupported("the whitespace in JSON is not configurable")
-_NO_STRUCTURAL_TAGS = unsupported("structural tags are not implemented")
+_FIXED_WHITESPACE = refuse_if_set("the whitespace in JSON is not configurable")
+_NO_STRUCTURAL_TAGS = refuse_if_set("structural tags are not implemented")
 
 
 def _parse_schema_text(value: object) -> object:
@@ -30,7 +29,7 @@ def _parse_schema_text(value: object) -> object:
 
 _Schema = Annotated[dict[str, Any], BeforeValidator(_parse_schema_text)]
 _Source = Annotated[str, Field(min_length=1)]
-_Options = Annotated[Items[str], Field(min_length=1)]
+_Options = Annotated[FailFastList[str], Field(min_length=1)]
 
 
 class NamedSchema(Body):
@@ -61,8 +60,8 @@ class StructuredOutputs(Body):
     choice: _Options | None = None
     grammar: _Source | None = None
     json_object: bool = False
-    disable_any_whitespace: Metadata = None
-    disable_additional_properties: Metadata = None  # grammars/schemas.py does this by default.
+    disable_any_whitespace: SilentlyIgnored = None
+    disable_additional_properties: SilentlyIgnored = None  # grammars/schemas.py does this by default.
     whitespace_pattern: Annotated[Any, _FIXED_WHITESPACE] = None
     structural_tag: Annotated[Any, _NO_STRUCTURAL_TAGS] = None
 
@@ -74,13 +73,13 @@ class StructuredOutputs(Body):
 class OutputFormatFields(Body):
     """The request fields for structured output, of which at most one may ask for something."""
 
-    response_format: Annotated[ResponseFormat, only_types("text", "json_object", "json_schema")] | None = None
+    response_format: Annotated[ResponseFormat, refuse_other_types("text", "json_object", "json_schema")] | None = None
     structured_outputs: StructuredOutputs | None = None
     guided_json: _Schema | None = None
     guided_regex: _Source | None = None
     guided_choice: _Options | None = None
     guided_grammar: _Source | None = None
-    guided_decoding_backend: Metadata = None
+    guided_decoding_backend: SilentlyIgnored = None
     guided_whitespace_pattern: Annotated[Any, _FIXED_WHITESPACE] = None
     structural_tag: Annotated[Any, _NO_STRUCTURAL_TAGS] = None
 

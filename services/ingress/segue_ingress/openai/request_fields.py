@@ -1,7 +1,4 @@
-"""The request fields that chats and completions share. Their annotations come from `http.fields`:
-
-- `Metadata` is accepted and has no effect, and `Items` is a list.
-- `unsupported` refuses a field with a 400, unless its value asks for nothing.
+"""The request fields that chats and completions share.
 
 To add a field, follow "Add a request field" in services/ingress/README.md.
 """
@@ -14,7 +11,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from segue_ingress.conversation.messages import Conversation
-from segue_ingress.http.fields import Body, Items, Metadata, SaltedBody, invalid, unsupported
+from segue_ingress.http.fields import Body, FailFastList, SaltedBody, SilentlyIgnored, invalid, refuse_if_set
 from segue_ingress.inference.request import (
     MAX_CHOICES,
     MAX_STOP_CHARACTERS,
@@ -37,7 +34,7 @@ _LogitBias = dict[Annotated[str, Field(pattern=r"^[0-9]{1,10}$")], float]
 class StreamOptions(Body):
     include_usage: bool = False
     continuous_usage_stats: bool = False
-    include_obfuscation: Metadata = None
+    include_obfuscation: SilentlyIgnored = None
 
 
 class GenerationBody(OutputFormatFields, SaltedBody):
@@ -52,10 +49,10 @@ class GenerationBody(OutputFormatFields, SaltedBody):
     presence_penalty: float | None = Field(None, ge=-2, le=2)
     logit_bias: _LogitBias = Field(default_factory=dict)
     seed: int | None = Field(None, ge=-(2**63), lt=2**64)
-    stop: _StopString | Annotated[Items[_StopString], Field(max_length=MAX_STOP_STRINGS)] | None = None
+    stop: _StopString | Annotated[FailFastList[_StopString], Field(max_length=MAX_STOP_STRINGS)] | None = None
     stream: bool = False
     stream_options: StreamOptions = StreamOptions()
-    user: Metadata = None
+    user: SilentlyIgnored = None
 
     # vLLM's extensions
     top_k: int | None = Field(None, ge=-1)
@@ -64,7 +61,7 @@ class GenerationBody(OutputFormatFields, SaltedBody):
     min_tokens: int = Field(0, ge=0)
     thinking_token_budget: int = Field(-1, ge=-1)
     ignore_eos: bool = False
-    stop_token_ids: Items[TokenId] = Field(default_factory=list, max_length=_MAX_STOP_TOKENS)
+    stop_token_ids: FailFastList[TokenId] = Field(default_factory=list, max_length=_MAX_STOP_TOKENS)
     include_stop_str_in_output: bool = False
     skip_special_tokens: bool = True
     add_special_tokens: bool | None = None
@@ -74,27 +71,27 @@ class GenerationBody(OutputFormatFields, SaltedBody):
     return_token_ids: bool = False
     return_tokens_as_token_ids: bool = False
     priority: int = 0
-    request_id: Metadata = None
-    session_id: Metadata = None
-    stream_interval: Metadata = None
-    spaces_between_special_tokens: Metadata = None
+    request_id: SilentlyIgnored = None
+    session_id: SilentlyIgnored = None
+    stream_interval: SilentlyIgnored = None
+    spaces_between_special_tokens: SilentlyIgnored = None
     # These only tune features that are refused: beam search and media.
-    length_penalty: Metadata = None
-    mm_payload: Metadata = None
-    return_mm_kwargs: Metadata = None
+    length_penalty: SilentlyIgnored = None
+    mm_payload: SilentlyIgnored = None
+    return_mm_kwargs: SilentlyIgnored = None
 
-    use_beam_search: Annotated[Any, unsupported("beam search is not implemented")] = None
-    allowed_token_ids: Annotated[Any, unsupported("logit_bias and structured_outputs can restrict tokens")] = None
-    bad_words: Annotated[Any, unsupported("only single tokens can be banned, with logit_bias")] = None
-    logprob_token_ids: Annotated[Any, unsupported("only the most likely tokens can be reported")] = None
-    logits_processors: Annotated[Any, unsupported("workers run no custom code")] = None
-    vllm_xargs: Annotated[Any, unsupported("workers run no custom code")] = None
-    repetition_detection: Annotated[Any, unsupported("repetition is not detected")] = None
-    watermarking: Annotated[Any, unsupported("watermarking is not implemented")] = None
-    return_token_offsets: Annotated[Any, unsupported("token offsets are not reported")] = None
-    routed_experts_prompt_start: Annotated[Any, unsupported("routed experts are not reported")] = None
-    kv_transfer_params: Annotated[Any, unsupported("Segue moves the KV cache itself")] = None
-    ec_transfer_params: Annotated[Any, unsupported("only text is served")] = None
+    use_beam_search: Annotated[Any, refuse_if_set("beam search is not implemented")] = None
+    allowed_token_ids: Annotated[Any, refuse_if_set("logit_bias and structured_outputs can restrict tokens")] = None
+    bad_words: Annotated[Any, refuse_if_set("only single tokens can be banned, with logit_bias")] = None
+    logprob_token_ids: Annotated[Any, refuse_if_set("only the most likely tokens can be reported")] = None
+    logits_processors: Annotated[Any, refuse_if_set("workers run no custom code")] = None
+    vllm_xargs: Annotated[Any, refuse_if_set("workers run no custom code")] = None
+    repetition_detection: Annotated[Any, refuse_if_set("repetition is not detected")] = None
+    watermarking: Annotated[Any, refuse_if_set("watermarking is not implemented")] = None
+    return_token_offsets: Annotated[Any, refuse_if_set("token offsets are not reported")] = None
+    routed_experts_prompt_start: Annotated[Any, refuse_if_set("routed experts are not reported")] = None
+    kv_transfer_params: Annotated[Any, refuse_if_set("Segue moves the KV cache itself")] = None
+    ec_transfer_params: Annotated[Any, refuse_if_set("only text is served")] = None
 
     @field_validator("logit_bias", mode="before")
     @classmethod

@@ -10,7 +10,7 @@ from pydantic import Field, model_validator
 from segue.images import MAX_IMAGES, find_image_spans
 from segue.token_ids import TokenIds
 from segue_ingress.http.endpoint import Exchange, JsonResponse
-from segue_ingress.http.fields import Body, Items, SaltedBody, invalid
+from segue_ingress.http.fields import Body, FailFastList, SaltedBody, invalid
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.image_intake import take_images
 from segue_ingress.inference.prompts import MAX_TOKENIZED, check_token_ids, tokenize_input
@@ -30,7 +30,7 @@ class TokenizeBody(TemplateFields, OutputFormatFields, SaltedBody):
 
     model: str | None = None
     prompt: str | None = None
-    messages: Annotated[Items[ChatMessage], Field(min_length=1)] | None = None
+    messages: Annotated[FailFastList[ChatMessage], Field(min_length=1)] | None = None
     add_special_tokens: bool | None = None
     return_token_strs: bool = False
 
@@ -56,7 +56,7 @@ class DetokenizeBody(Body):
     """The body of POST /detokenize."""
 
     model: str | None = None
-    tokens: Items[TokenId] = Field(max_length=MAX_TOKENIZED)
+    tokens: FailFastList[TokenId] = Field(max_length=MAX_TOKENIZED)
 
 
 async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
@@ -64,9 +64,7 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
 
     For a chat, `spliced_tokens` is the position at which the last earlier answer ends whose generated ids were reused.
     """
-    tenant = api.authenticate(exchange)
-    body = await exchange.read_json(TokenizeBody)
-    tenant = tenant.with_cache_salt(body.cache_salt)
+    tenant, body = await api.authenticate_and_read(exchange, TokenizeBody)
     model = await api.find_model(body.model, exchange)
     await take_images(api, exchange, tenant, body.model, counting=True)
     request = await exchange.offload_if_large(body.to_request)

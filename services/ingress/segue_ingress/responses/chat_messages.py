@@ -7,8 +7,6 @@ expects them in one message:
     message (user)                              user
     reasoning, message, function_call           assistant, with reasoning, content and one call
     function_call_output                        tool
-
-Content is either a string or a list of parts, such as `{"type": "input_text", "text": "Hi"}` or an image.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Assemble a request's conversation from its previous response, its item references and its own input.
-
-A conversation is a list of items in their JSON form: messages, reasoning, tool calls and tool outputs (see `items`).
-`routes` calls `load_history`, which reads the stored responses that the request names through `TenantRecords`.
-"""
+"""Assemble a request's conversation from its previous response, its item references and its own input."""
 
 from __future__ import annotations
 

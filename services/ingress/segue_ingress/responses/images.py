@@ -1,7 +1,6 @@
 """Resolve the images in a conversation's items, which are stored with references in place of the files.
 
-`RequestImages` uploads each image or replaces it with a text note. This subclass finds the images in the items of the
-Responses API, and writes the outcome back into those items before they are rendered and stored.
+Each image's reference, or the note that replaces it, is written into its item before the item is rendered and stored.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Parse the items of a request's `input`, and give them the JSON form in which they are stored.
 
-In the Responses API, a conversation is a list of items: messages, reasoning, tool calls and tool outputs. The classes
-here parse them, and `to_json` gives their full form, which output items have too:
+`to_json` gives an item's full form, which output items have too:
 
 >>> MessageItem(role="user", content="Hi").to_json()
 {'status': 'completed', 'type': 'message', 'role': 'user', 'content': [{'type': 'input_text', 'text': 'Hi'}]}
@@ -13,13 +12,6 @@ is called an entry. It has one form until `responses.images` has uploaded the im
     {"type": "input_image", "detail": "auto", "file_id": "image-<digest>-640-480"}
 
 The parser reads no `file_id`, so a client cannot refer to an image that way.
-
-The annotations come from `http.fields` and `http.omissions`:
-
-- `Metadata` is accepted and has no effect, and `Items` is a list.
-- `OrOmitted` with `omit_other_types` replaces an item or part of an unknown type with an `Omitted`, instead of refusing
-  the request. An omitted part becomes a short note for the model.
-- `keep_images` exempts images from that, and makes each an `ImagePart`, which `responses.images` resolves later.
 """
 
 from __future__ import annotations
@@ -30,8 +22,8 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
 
 from segue.images import Image
-from segue_ingress.http.fields import Body, ImagePart, Items, Metadata, Omitted
-from segue_ingress.http.omissions import OrOmitted, keep_images, object_as_text, omit_other_types
+from segue_ingress.http.fields import Body, FailFastList, ImagePart, Omitted, SilentlyIgnored
+from segue_ingress.http.omissions import OmittedInstance, object_as_text, omit_other_types, parse_image_parts
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
 from segue_ingress.responses.tools import AnyTool, describe_tools
@@ -45,10 +37,10 @@ Identifier = Annotated[str, Field(max_length=MAX_IDENTIFIER_CHARACTERS)]
 class ItemText(Body):
     type: Literal["input_text", "output_text", "text", "reasoning_text", "summary_text"]
     text: str = ""
-    annotations: Metadata = None
-    logprobs: Metadata = None
-    parsed: Metadata = None
-    prompt_cache_breakpoint: Metadata = None
+    annotations: SilentlyIgnored = None
+    logprobs: SilentlyIgnored = None
+    parsed: SilentlyIgnored = None
+    prompt_cache_breakpoint: SilentlyIgnored = None
 
 
 class ItemRefusal(Body):
@@ -57,7 +49,7 @@ class ItemRefusal(Body):
 
 
 _Part = Annotated[
-    OrOmitted | Annotated[ItemText | ItemRefusal, Field(discriminator="type")],
+    OmittedInstance | Annotated[ItemText | ItemRefusal, Field(discriminator="type")],
     omit_other_types("input_text", "output_text", "text", "reasoning_text", "summary_text", "refusal"),
 ]
 
@@ -69,7 +61,7 @@ def _normalize_status(status: str) -> str:
 class _Item(Body):
     id: Identifier | None = None
     status: Annotated[str, AfterValidator(_normalize_status)] = "completed"
-    created_by: Metadata = None
+    created_by: SilentlyIgnored = None
 
     def _json_with(self, *names: str) -> dict[str, Any]:
         """Return the item's type, id and status and the named fields, leaving out those that are None."""
@@ -79,14 +71,14 @@ class _Item(Body):
 class MessageItem(_Item):
     type: Literal["message"] = "message"
     role: Literal["user", "assistant", "system", "developer"]
-    content: str | Items[_Part] | None = None
-    phase: Metadata = None
+    content: str | FailFastList[_Part] | None = None
+    phase: SilentlyIgnored = None
 
     @field_validator("content", mode="before")
     @classmethod
     def _read_content(cls, value: object, info: ValidationInfo) -> object:
         """Keep the images of a user's message. Those of other roles are omitted."""
-        return keep_images(value) if info.data.get("role") == "user" else value
+        return parse_image_parts(value) if info.data.get("role") == "user" else value
 
     def to_json(self) -> Json:
         make_text = output_text if self.role == "assistant" else _input_text
@@ -97,8 +89,8 @@ class MessageItem(_Item):
 
 class ReasoningItem(_Item):
     type: Literal["reasoning"]
-    content: Items[_Part] = Field(default_factory=list)
-    summary: Items[_Part] = Field(default_factory=list)
+    content: FailFastList[_Part] = Field(default_factory=list)
+    summary: FailFastList[_Part] = Field(default_factory=list)
     encrypted_content: str = ""
 
     def to_json(self) -> Json:
@@ -117,14 +109,14 @@ class _CallItem(_Item):
     call_id: Identifier
     name: Identifier
     namespace: Identifier | None = None
-    caller: Metadata = None
-    is_async: Metadata = Field(None, alias="async")
+    caller: SilentlyIgnored = None
+    is_async: SilentlyIgnored = Field(None, alias="async")
 
 
 class FunctionCallItem(_CallItem):
     type: Literal["function_call"]
     arguments: Annotated[str, BeforeValidator(object_as_text)] = "{}"
-    parsed_arguments: Metadata = None
+    parsed_arguments: SilentlyIgnored = None
 
     def to_json(self) -> Json:
         return self._json_with("call_id", "name", "namespace", "arguments")
@@ -141,10 +133,12 @@ class CustomCallItem(_CallItem):
 class CallOutputItem(_Item):
     type: Literal["function_call_output", "custom_tool_call_output"]
     call_id: Identifier | None = None
-    output: Annotated[str | Items[_Part], BeforeValidator(object_as_text), BeforeValidator(keep_images)] = ""
-    name: Metadata = None
-    namespace: Metadata = None
-    caller: Metadata = None
+    output: Annotated[
+        str | FailFastList[_Part], BeforeValidator(object_as_text), BeforeValidator(parse_image_parts)
+    ] = ""
+    name: SilentlyIgnored = None
+    namespace: SilentlyIgnored = None
+    caller: SilentlyIgnored = None
 
     def to_json(self) -> Json:
         output = (
@@ -156,7 +150,7 @@ class CallOutputItem(_Item):
 class AdditionalToolsItem(_Item):
     type: Literal["additional_tools"]
     role: Literal["developer"] = "developer"
-    tools: Items[AnyTool]
+    tools: FailFastList[AnyTool]
 
     def to_json(self) -> Json:
         return self._json_with("role") | {"tools": describe_tools(self.tools)}
@@ -212,7 +206,7 @@ InputItem = Annotated[
     Field(discriminator="type"),
 ]
 AnyItem = Annotated[
-    OrOmitted | InputItem,
+    OmittedInstance | InputItem,
     omit_other_types(*ID_PREFIXES, "item_reference"),
     BeforeValidator(_default_type),
     BeforeValidator(_agent_message_as_user),

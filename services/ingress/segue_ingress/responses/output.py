@@ -1,7 +1,6 @@
 """Turn a generation's events into the Responses API's stream events and response object, without I/O.
 
-The output is a list of items: reasoning, messages and tool calls. `routes` and background responses feed each event of
-`inference.events` to a `ResponseBuilder`, which returns stream events in this order:
+A `ResponseBuilder` is fed the events of `inference.events`, and returns stream events in this order:
 
     response.created, response.queued if in the background, response.in_progress
     for each item: response.output_item.added, its content events, response.output_item.done
@@ -15,16 +14,12 @@ This is a content event of a message:
 
 Only one item is open at a time. A response that is not streamed is built in the same way, and its events are dropped.
 
-A tool call is one of two kinds of item. A `function_call` has JSON arguments. A `custom_tool_call` has free text as its
-`input`, which the model writes as the arguments `{"input": "..."}` and which is unwrapped here. Free text cannot be
-retracted, so such a call is held back until it is complete, and is left out otherwise.
+A `custom_tool_call` has free text as its `input`, which the model writes as the arguments `{"input": "..."}` and which
+is unwrapped here. Free text cannot be retracted, so such a call is held back until it is complete, and is left out
+otherwise.
 
 Many clients show only a summary of reasoning. If the request asks for a summary, the item gets the whole reasoning as
 its summary. Only the summary's events are sent then, because a client that reads both kinds would show the text twice.
-
-A response's `segue` key is this server's extension, which says how the response was served.
-
-Several rules exist for Codex, OpenAI's coding agent, which is a client of this API.
 """
 
 from __future__ import annotations

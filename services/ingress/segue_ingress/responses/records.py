@@ -2,7 +2,7 @@
 
 A `Record` is a stored response with the whole conversation, and not only the last turn. Continuing it therefore needs
 one read, and does not depend on the earlier responses. The repeated text is small beside the KV cache of the same
-tokens. Handlers read and write records through `TenantRecords`. The stored form has three parts:
+tokens. The stored form has three parts:
 
     the response object, as one line of JSON      A poll reads only this line, which the catalog calls the head.
     the conversation, as one line of JSON
@@ -97,7 +97,7 @@ class Record:
         turn: The token ids of the prompt and the output, with which the next turn's prompt begins. It is None if the
             ids cannot be reused, or are not known yet.
         job: For a background response, everything that an ingress needs to generate it or to stream it again. It is
-            stored beside the three parts, and is unrelated to an engine's job.
+            stored beside the three parts.
     """
 
     response: Json

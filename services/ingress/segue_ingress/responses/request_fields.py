@@ -1,15 +1,5 @@
 """The body of POST /v1/responses. It has the same sampling fields and vLLM extensions as a chat.
 
-`routes` parses a `ResponsesBody`, and calls `to_request` once it has assembled the conversation (`History`) from the
-request's input and from stored responses. The annotations and checks come from `http.fields` and `http.omissions`:
-
-- A field of the type `Metadata` accepts any value and has no effect. Fields of the type `Ignored`, and undeclared ones,
-  have none either, but a response header names them as ignored.
-- `unsupported(reason, *neutral)` refuses a field with a 400, unless its value is empty or one of the `neutral` ones.
-- Media that Segue cannot serve, and hosted tools such as web search, are replaced with an `Omitted` while parsing.
-  `kept` returns the other entries of a list. The request is refused only if such media is in the new user message
-  (`check_new_message`), or if it demands a tool call and all of its tools are hosted (`check_forced_call`).
-
 The hints `text.verbosity` and `reasoning.context` are left undeclared, so that the response names them as ignored.
 Refusing them would lock out Codex, which sends them for each of its built-in model names.
 """
@@ -25,8 +15,17 @@ from pydantic_core import to_json
 from segue_ingress.conversation.constraints import ANY_OBJECT, Constraint, JsonSchema
 from segue_ingress.conversation.messages import Conversation
 from segue_ingress.errors import bad_request
-from segue_ingress.http.fields import Body, Ignored, Items, Metadata, invalid, only_types, refusal, unsupported
-from segue_ingress.http.omissions import check_forced_call, check_new_message, kept
+from segue_ingress.http.fields import (
+    Body,
+    FailFastList,
+    IgnoredAndReported,
+    SilentlyIgnored,
+    invalid,
+    refusal,
+    refuse_if_set,
+    refuse_other_types,
+)
+from segue_ingress.http.omissions import check_forced_call, check_new_message, without_omitted
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
 from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
@@ -106,7 +105,7 @@ class TextFormat(Body):
 
 
 class TextOptions(Body):
-    format: Annotated[TextFormat, only_types("text", "json_object", "json_schema")] = TextFormat()
+    format: Annotated[TextFormat, refuse_other_types("text", "json_object", "json_schema")] = TextFormat()
 
 
 _Summary = Literal["auto", "concise", "detailed", "none"]
@@ -117,7 +116,7 @@ class ReasoningOptions(Body):
     summary: _Summary | None = None
     generate_summary: _Summary | None = None
     """The earlier name of `summary`."""
-    mode: Annotated[Any, unsupported("models have one mode of reasoning", "standard")] = None
+    mode: Annotated[Any, refuse_if_set("models have one mode of reasoning", neutral="standard")] = None
 
     @property
     def requested_summary(self) -> _Summary | None:
@@ -127,15 +126,15 @@ class ReasoningOptions(Body):
 
 class PromptCacheOptions(Body):
     prewarm: bool = False  # Only prefill the prompt, so that later requests find it in the prefix cache.
-    mode: Metadata = None
-    ttl: Metadata = None
-    comparison_response_id: Metadata = None
+    mode: SilentlyIgnored = None
+    ttl: SilentlyIgnored = None
+    comparison_response_id: SilentlyIgnored = None
 
 
 class ResponsesBody(GenerationBody):
     """The body of POST /v1/responses and /v1/responses/input_tokens."""
 
-    input: str | Items[AnyItem] = Field(default_factory=list)
+    input: str | FailFastList[AnyItem] = Field(default_factory=list)
     instructions: str | None = None
     previous_response_id: str | None = None
     store: bool = True
@@ -144,38 +143,38 @@ class ResponsesBody(GenerationBody):
     max_output_tokens: int | None = Field(None, ge=1)
     text: TextOptions = TextOptions()
     reasoning: ReasoningOptions = ReasoningOptions()
-    tools: Items[AnyTool] = Field(default_factory=list)
+    tools: FailFastList[AnyTool] = Field(default_factory=list)
     tool_choice: AnyToolChoice = "auto"
     parallel_tool_calls: bool = True
-    include: Items[str] = Field(default_factory=list)
+    include: FailFastList[str] = Field(default_factory=list)
     top_logprobs: TopLogprobs = 0
     prompt_cache_options: PromptCacheOptions = PromptCacheOptions()
 
-    metadata: Annotated[dict[str, Metadata], AfterValidator(_check_metadata)] = Field(default_factory=dict)
-    user: Annotated[Metadata, _max_length(MAX_IDENTIFIER_CHARACTERS)] = None
-    client_metadata: Metadata = None
-    service_tier: Metadata = None
+    metadata: Annotated[dict[str, SilentlyIgnored], AfterValidator(_check_metadata)] = Field(default_factory=dict)
+    user: Annotated[SilentlyIgnored, _max_length(MAX_IDENTIFIER_CHARACTERS)] = None
+    client_metadata: SilentlyIgnored = None
+    service_tier: SilentlyIgnored = None
     safety_identifier: Annotated[str, _max_length(_MAX_SAFETY_IDENTIFIER)] | None = None
-    access_programs: Metadata = None
+    access_programs: SilentlyIgnored = None
     prompt_cache_key: Annotated[str, _max_length(MAX_IDENTIFIER_CHARACTERS)] | None = None
-    prompt_cache_retention: Metadata = None
+    prompt_cache_retention: SilentlyIgnored = None
     # These only tune features that Segue lacks: hosted tools, discounts for slow answers, and images.
     max_tool_calls: int | None = None
-    background_options: Metadata = None
-    image: Metadata = None
+    background_options: SilentlyIgnored = None
+    image: SilentlyIgnored = None
 
-    conversation: Annotated[Any, unsupported("conversations are continued with previous_response_id")] = None
-    context_management: Ignored = None
-    prompt: Annotated[Any, unsupported("there are no stored prompt templates")] = None
-    personality: Annotated[Any, unsupported("only instructions can set a style", "none")] = None
-    moderation: Annotated[Any, unsupported("there is no moderation model")] = None
-    storage_routing: Annotated[Any, unsupported("responses are stored only in the operator's bucket")] = None
+    conversation: Annotated[Any, refuse_if_set("conversations are continued with previous_response_id")] = None
+    context_management: IgnoredAndReported = None
+    prompt: Annotated[Any, refuse_if_set("there are no stored prompt templates")] = None
+    personality: Annotated[Any, refuse_if_set("only instructions can set a style", neutral="none")] = None
+    moderation: Annotated[Any, refuse_if_set("there is no moderation model")] = None
+    storage_routing: Annotated[Any, refuse_if_set("responses are stored only in the operator's bucket")] = None
 
     # vLLM's extensions
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
     include_reasoning: bool = True
-    enable_response_messages: Annotated[Any, unsupported(_NO_HARMONY)] = None
-    previous_input_messages: Annotated[Any, unsupported(_NO_HARMONY)] = None
+    enable_response_messages: Annotated[Any, refuse_if_set(_NO_HARMONY)] = None
+    previous_input_messages: Annotated[Any, refuse_if_set(_NO_HARMONY)] = None
 
     @model_validator(mode="after")
     def _refuse_chat_only_fields(self) -> Self:
@@ -215,7 +214,11 @@ class ResponsesBody(GenerationBody):
 
     @property
     def input_items(self) -> list[InputItem]:
-        return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else kept(self.input)
+        return (
+            [MessageItem(role="user", content=self.input)]
+            if isinstance(self.input, str)
+            else without_omitted(self.input)
+        )
 
     def output_style(self, tools: ToolSet) -> OutputStyle:
         """Return the options that determine how the answer is presented as output items."""

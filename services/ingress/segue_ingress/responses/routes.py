@@ -1,10 +1,6 @@
 """The handlers of /v1/responses. `ROUTES` at the end lists them, and `_create` is the outline of a request.
 
-A response is stored as a `Record` with its whole conversation, so that a later request can continue it by its id.
 A request with `background` is only stored and started here. A `Reader` then streams it to any client that asks.
-
-Each handler gets the ingress's components (`api`) and one HTTP request with its response (`exchange`). It returns a
-`JsonResponse` to be sent, or None if it has already streamed its response through the `exchange`.
 """
 
 from __future__ import annotations
@@ -62,9 +58,7 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
         The JSON response if the request has no `stream`. Otherwise a `Reader` that has yet to stream a background
         response, or None once any other response has been streamed.
     """
-    tenant = api.authenticate(exchange, generates=True)
-    body = await exchange.read_json(ResponsesBody)
-    tenant = tenant.with_cache_salt(body.cache_salt)
+    tenant, body = await api.authenticate_and_read(exchange, ResponsesBody, generates=True)
     records = TenantRecords.of(api, tenant, exchange.memory)
     response_id = new_response_id()
 
@@ -173,9 +167,7 @@ def _send(exchange: Exchange, event: Json) -> None:
 
 async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """Count the prompt tokens of a request without running it."""
-    tenant = api.authenticate(exchange)
-    body = await exchange.read_json(ResponsesBody)
-    tenant = tenant.with_cache_salt(body.cache_salt)
+    tenant, body = await api.authenticate_and_read(exchange, ResponsesBody)
     model = await api.find_model(body.model, exchange)
     tokenize = partial(tokenize_input, api, exchange.memory, tenant, model, must_fit=body.truncation == "auto")
     records = TenantRecords.of(api, tenant, exchange.memory)

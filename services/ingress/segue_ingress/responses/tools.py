@@ -2,11 +2,6 @@
 
 As in vLLM, a tool in a namespace is shown to the model as `namespace__name`. A custom tool, whose input is free text,
 is shown as a function with the single string parameter `input`.
-
-Hosted tools, which the provider would run, are replaced with an `Omitted` while parsing, and `kept` returns the other
-tools. A field of the type `Metadata` is accepted without effect, and `unsupported` refuses one with a 400.
-In an annotation, `OrOmitted` is the type of such an entry. The `describe_*` functions build the JSON in which a
-response repeats its request's tools.
 """
 
 from __future__ import annotations
@@ -21,8 +16,14 @@ from pydantic import Field, model_validator
 from segue_ingress.conversation.constraints import NamedTool, ToolChoice
 from segue_ingress.conversation.json_text import parse_json
 from segue_ingress.conversation.messages import Tool
-from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
-from segue_ingress.http.omissions import AllowedCallers, OrOmitted, kept, omit_hosted_tools, omit_other_types
+from segue_ingress.http.fields import Body, FailFastList, SilentlyIgnored, invalid, refuse_if_set, refuse_other_types
+from segue_ingress.http.omissions import (
+    AllowedCallers,
+    OmittedInstance,
+    omit_hosted_tools,
+    omit_other_types,
+    without_omitted,
+)
 from segue_ingress.inference.events import Json
 
 Name = Annotated[str, Field(min_length=1, max_length=256)]
@@ -49,14 +50,14 @@ class _CallableTool(Body):
     name: Name
     description: str | None = None
     allowed_callers: AllowedCallers = None
-    is_async: Annotated[Any, unsupported("tool calls end the response")] = Field(None, alias="async")
+    is_async: Annotated[Any, refuse_if_set("tool calls end the response")] = Field(None, alias="async")
 
 
 class ResponsesFunctionTool(_CallableTool):
     type: Literal["function"]
     parameters: dict[str, Any] | None = None
     strict: bool = False
-    output_schema: Metadata = None
+    output_schema: SilentlyIgnored = None
 
     @model_validator(mode="before")
     @classmethod
@@ -89,17 +90,17 @@ class CustomTool(_CallableTool):
 class NamespaceTool(Body):
     type: Literal["namespace"]
     name: Name
-    description: Metadata = None
-    tools: Items[Annotated[ResponsesFunctionTool | CustomTool, Field(discriminator="type")]]
+    description: SilentlyIgnored = None
+    tools: FailFastList[Annotated[ResponsesFunctionTool | CustomTool, Field(discriminator="type")]]
 
 
 _ClientTool = Annotated[ResponsesFunctionTool | CustomTool | NamespaceTool, Field(discriminator="type")]
-AnyTool = Annotated[OrOmitted | _ClientTool, omit_hosted_tools("function", "custom", "namespace")]
+AnyTool = Annotated[OmittedInstance | _ClientTool, omit_hosted_tools("function", "custom", "namespace")]
 
 
 def _client_tools(tools: Iterable[AnyTool]) -> list[_ClientTool]:
     """Return the tools that the client runs, which are all but the hosted ones."""
-    return kept(tools)
+    return without_omitted(tools)
 
 
 class ToolReference(Body):
@@ -111,12 +112,12 @@ class ToolReference(Body):
 class AllowedToolsChoice(Body):
     type: Literal["allowed_tools"]
     mode: Literal["auto", "required"] = "auto"
-    tools: Items[Annotated[OrOmitted | ToolReference, omit_other_types("function", "custom")]]
+    tools: FailFastList[Annotated[OmittedInstance | ToolReference, omit_other_types("function", "custom")]]
 
 
 AnyToolChoice = Annotated[
     Literal["auto", "none", "required"] | Annotated[ToolReference | AllowedToolsChoice, Field(discriminator="type")],
-    only_types("function", "custom", "allowed_tools"),
+    refuse_other_types("function", "custom", "allowed_tools"),
 ]
 
 
@@ -153,7 +154,7 @@ class ToolSet:
 def translate_choice(choice: AnyToolChoice) -> tuple[ToolChoice, list[str] | None]:
     """Return the `tool_choice` and `allowed_tools` of an `InferenceRequest`."""
     if isinstance(choice, AllowedToolsChoice):
-        return choice.mode, [function_name(tool.name, tool.namespace) for tool in kept(choice.tools)]
+        return choice.mode, [function_name(tool.name, tool.namespace) for tool in without_omitted(choice.tools)]
     if isinstance(choice, ToolReference):
         return NamedTool(function_name(choice.name, choice.namespace)), None
     return choice, None
@@ -170,7 +171,11 @@ def describe_tools(tools: Iterable[AnyTool]) -> list[Json]:
 def describe_choice(choice: AnyToolChoice) -> str | Json:
     """Return `tool_choice` in the form in which a response repeats it."""
     if isinstance(choice, AllowedToolsChoice):
-        return {"type": choice.type, "mode": choice.mode, "tools": list(map(describe_choice, kept(choice.tools)))}
+        return {
+            "type": choice.type,
+            "mode": choice.mode,
+            "tools": list(map(describe_choice, without_omitted(choice.tools))),
+        }
     return choice if isinstance(choice, str) else choice.model_dump(mode="json", exclude_none=True)
 
 

@@ -1,7 +1,6 @@
 """Implement `truncation: "auto"`, which drops a conversation's oldest turns until the prompt fits the context.
 
-`routes` passes every request through `fit_context`. The history is a list of items, such as messages, tool calls and
-tool outputs. A cut is an index into that list. The items before it are dropped, apart from a few that the model needs
+A cut is an index into the history's items. The items before it are dropped, apart from a few that the model needs
 (`cut_history`). Here a turn begins at each user message, and also at each assistant item that follows a tool's output,
 so that a long tool loop can be cut too.
 

@@ -1,15 +1,12 @@
 """Accept, poll and cancel background responses, for the handlers in `responses/routes.py`.
 
-A background response is generated without a client. `accept` stores the response together with its job, which is the
-tokenized request and not an engine's job, and gives it to this ingress's `Holder` to generate. The other functions work
+`accept` stores the response with its job, and gives it to this ingress's `Holder` to generate. The other functions work
 on any ingress, because they use only the catalog. That has the following, depending on the response's state:
 
     state      stored `Record`                                               tokens
     running    the response with the status "queued" (`is_running`), a job   kept apart, and growing
     ended      the final response, and a job that now has an `output`        in `job.output`
     lost       still as if running, but the catalog lists no such run        gone
-
-The `reader` module streams a response.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Hold background responses under a lease, store their new tokens, and take over the responses of other ingresses.
 
-A background response is generated without a client, and the ingress that generates it is its holder. `Holder` starts a
-`Run` for each such response. The run loads the response, generates its tokens and stores the result. A response comes
-to this ingress either from a client, through `accept`, or as a claim, which is the takeover of a response whose holder
-has lost its lease. `server.build` starts the holder's three loops:
+`Holder` starts a `Run` for each response that this ingress holds. A response comes to this ingress either from a
+client, through `accept`, or as a claim, which is the takeover of a response whose holder has lost its lease.
+`server.build` starts the holder's three loops:
 
 - `keep_lease` renews the lease. If the lease ends, all runs stop, and the loop gets a new lease.
 - `sync_periodically` makes one call to the catalog, a sync, which stores the new tokens of all runs and makes claims.
@@ -16,8 +15,7 @@ A response has at most one run under one lease. Two runs could generate differen
 delayed write of the first would then mix with the writes of the second.
 
 Background responses may fill half of the memory for requests, so that interactive requests find the other half. The
-catalog's entry for a response (`RunningResponse`) states the memory that it needs. The holder reserves that memory
-before the run starts, so a run never waits for memory.
+holder reserves the memory that a `RunningResponse` states before its run starts, so a run never waits for memory.
 """
 
 from __future__ import annotations

@@ -1,12 +1,8 @@
 """Generate the tokens that a background response still lacks, retrying for as long as its deadline allows.
 
-A `Run` has one `TokenProducer`. The producer sends the response's job, which is its stored, tokenized request, to a
-router. It feeds the new tokens to the response's `Transcript`, whose `output` has all generated ids (`ids`) and says
-whether a stop string or the parser of tool calls has ended the answer (`ended_by_text`).
-
 There is no client that could retry, so the producer repeats the call to the router after a temporary error. Each call
-continues after the tokens so far, and has its own `Progress`, the router client's record of that call's tokens, workers
-and routers. The producer stores nothing itself: the run takes the tokens from `stored_form`.
+continues after the tokens so far, and has its own `Progress`. The producer stores nothing itself: the run takes the
+tokens from `stored_form`.
 """
 
 from __future__ import annotations

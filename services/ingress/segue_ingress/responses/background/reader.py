@@ -1,9 +1,8 @@
 """Stream the events of a background response to one client, from the tokens that the catalog has stored.
 
-This works on any ingress, and both while the response runs and after it has ended. A `Transcript` turns tokens into
-stream events, with the help of the response's job, which is its stored, tokenized request. The tokens come from:
+This works on any ingress, and both while the response runs and after it has ended. The tokens come from:
 
-    running    a `Feed`, which is this ingress's copy of the stored tokens and grows as the catalog is polled
+    running    a `Feed`
     ended      `job.output`
     lost       nowhere: the response no longer runs, but its job has no `output`, so the stream reports an error
 

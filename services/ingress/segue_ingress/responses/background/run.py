@@ -1,17 +1,13 @@
 """Run one background response: load it, generate the tokens that it lacks, and store the result.
 
-A background response is generated without a client. The `Holder`, which has this ingress's lease on the response,
-starts a `Run` both for a new response and for one that it has taken over from another ingress. Both take the same path:
+A new response and one that was taken over from another ingress take the same path:
 
-1. Load the response's `Record` (the response object, its conversation and its job) and the tokens stored so far.
-2. Replay those tokens into a `Transcript`, which parses tokens into the response object.
-3. Let a `TokenProducer` add the remaining tokens, and then an `Ending`, which says how the output ended.
+1. Load the response's `Record` and the tokens stored so far.
+2. Replay those tokens into a `Transcript`.
+3. Let a `TokenProducer` add the remaining tokens, and then an `Ending`.
 4. Wait until the holder has stored the tokens and the ending. A run never writes these itself. The holder collects them
    from `unstored_output`, and confirms them with `mark_stored`.
 5. Replace the stored record with the finished one.
-
-The job (`BackgroundJob`) is the stored, tokenized request, and not an engine's job. An `Output` is the stored form of
-the tokens from position `start` on, with the ending if no token follows.
 
 The run that stores a response's ending logs the usage of the whole response. The catalog accepts only one ending, so a
 takeover cannot count the tokens twice.

@@ -1,9 +1,5 @@
 """Describe a background response as a job, and build its events from that job and its tokens. This does no I/O.
 
-A job (`BackgroundJob`, not an engine's job) holds everything that any ingress needs to generate the response or to
-parse its tokens: the request for the routers, the prompt's ids and a `JobFormat`. `handlers.accept` stores the result
-of `make_job`. When the output ends, the result of `make_ending` is stored with its last tokens.
-
 Only tokens are stored, and not events. The ingress that generates the response and every ingress that streams it each
 feed those tokens to their own `Transcript`. All must get the same events, so nothing here may depend on time,
 randomness or batching.
