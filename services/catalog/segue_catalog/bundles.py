@@ -1,10 +1,7 @@
 """Keep the bundles that workers publish (`segue.models.bundle`) in the bucket, as `models/<digest>`.
 
 The catalog checks a bundle's size and digest, and never parses it. A bundle stays while a model name refers to it, so
-that ingresses can tokenize for that model even when no worker is left.
-
-Garbage collection (`gc/models.py`) gives an unused bundle a mark in etcd, whose value is the time at which it was found
-unused. A week later it changes the mark to `DELETING` and deletes the bundle, unless PutBundle has removed the mark.
+that ingresses can tokenize for that model even when no worker is left. `gc/models.py` marks and deletes the others.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 A class name determines the `ErrorInfo` reason: `MissingParentError` is sent as `MISSING_PARENT`. Workers act on these
 reasons, so the names are part of the API.
-
-Each class sets the gRPC status `code`. Besides its message, an error carries a `remedy` that says what to do. It may
-also carry `values` for the client's code to read, and `retry_after_s`.
 """
 
 from __future__ import annotations

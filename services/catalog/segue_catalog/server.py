@@ -1,8 +1,5 @@
 """Assemble the catalog's components and start the service.
 
-`create_servicer` wires the components together. `build` starts their tasks: the watch of the workers' endpoints, the
-checks of the bucket and of etcd's health, and the upkeep, which includes eviction and garbage collection.
-
 Startup waits for etcd. It waits out an outage of the object store only if this cluster has never used the bucket. A
 running cluster must not wait, because workers and routers need the catalog to find each other.
 """

@@ -1,8 +1,6 @@
 """The `segue.v1.Catalog` servicer. protos/segue/v1/catalog.proto documents each method.
 
-Every method runs in an `rpc_scope`. That records the call's duration and status, and converts failures of etcd and the
-object store to the errors in `errors.py`. A streaming method uses `aclosing`, so that its generator is cleaned up as
-soon as the client leaves.
+A streaming method uses `aclosing`, so that its generator is cleaned up as soon as the client leaves.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Count the bytes and chunks that each tenant has in the bucket, and refuse more chunks when there is no space.
 
-`UsageCounter` keeps the counts in etcd. `Budget` is one process's view of their total, which Publish checks.
-
 A single counter key would make all of a tenant's writers conflict. Instead, each transaction that changes chunk
 records also adds a delta under a new random key, and the tenant's usage is the sum of its deltas:
 
@@ -74,7 +72,8 @@ class Budget:
         total: The usage of all tenants when it was last read from etcd, plus this process's changes since.
         exceeded: Set whenever `total` is found to be over the limit. The eviction task waits for it, and clears it.
         etcd_ratio: The fraction of etcd's quota that is in use.
-        owns_bucket: Whether etcd describes this bucket (`gc/ownership.py`). If not, the true usage is unknown.
+        owns_bucket: Whether etcd describes this bucket (`gc/ownership.py`). If not, the true usage is unknown, and
+            uploads and collection stop.
     """
 
     def __init__(self, limit: Usage) -> None:

@@ -3,10 +3,6 @@
 Workers report the prompts that they admit, whichever tier had the KV cache. A report lists the short hash (the first
 8 bytes) of each chunk of a prompt. The stored chunks are a prefix of that list, so a binary search finds the last one.
 Only that chunk gets a new `used_ms`, because a chunk is kept for as long as any of its descendants.
-
-A report's `prompt_chunks` names the chunk, counted from 1, that has the sliding windows or recurrent state for the end
-of the client's prompt. Later chunks hold the answer so far. That chunk is flagged with `ends_prompt`, unless it is not
-stored. A value of 0 means that there is no such chunk.
 """
 
 from __future__ import annotations

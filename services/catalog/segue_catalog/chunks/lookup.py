@@ -10,10 +10,6 @@ tokens. A chunk is published after its parent and collected before it, so the se
 
 Most lookups therefore take two round trips to etcd. A record that disagrees with the caller's tokens ends the prefix
 and is counted as a conflict.
-
-A request can start in the middle of a chain. Its `tokens` then begin at the position `start`, and `after` is the hash
-of the chunk that ends there. The parent of a chain's first chunk is the root, a hash of the fingerprint and the salt.
-A `Node` is the hash, parent and position that the tokens give a chunk, and a `Record` is what etcd has under that hash.
 """
 
 from __future__ import annotations

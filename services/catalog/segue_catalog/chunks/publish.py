@@ -4,13 +4,9 @@ A worker stores new chunks in three steps:
 
 1. It calls Lookup with `verify_objects`, to learn which objects the bucket has already (`remove_lost_receipts`).
 2. It uploads the other objects to the bucket.
-3. It calls Publish with one receipt (object key, size and content id) for each layer group of each chunk.
+3. It calls Publish with one receipt for each layer group of each chunk.
 
-`Publisher.publish` validates the whole request, and a `PublishCall` then writes the chunks' records to etcd.
-
-The first receipt of a group wins. Workers can compute slightly different bytes for the same tokens, so a later receipt
-with another content id is normal. Its object is abandoned, which means that it is queued for deletion. A worker also
-lists in `abandoned_keys` the objects that it has uploaded but will not publish.
+This module validates the request, and `publish_call.py` writes the chunks' records to etcd.
 """
 
 from __future__ import annotations
@@ -43,8 +39,8 @@ class Publisher:
 
     Attributes:
         abandoned: Objects that were uploaded but will not be published. A periodic task deletes them.
-        commits: The number of calls that have sent a write to etcd. When it grows, a periodic task advances a counter
-            in both etcd and the bucket. If etcd is later restored from an older backup, its lower counter reveals that.
+        commits: The number of calls that have sent a write to etcd. When it grows, a periodic task advances the
+            ownership counter (`gc/ownership.py`).
     """
 
     def __init__(

@@ -1,8 +1,6 @@
 """Write the chunks of one validated Publish call to etcd.
 
-A requested `Chunk` has one receipt (object key, size and content id) for each layer group that the worker has uploaded.
-Its `Record` in etcd has a `StoredChunk`, `record.chunk`, which lists the published objects in `objects`. A record is
-`published` if it has any. Each receipt is merged into the record:
+Each of a chunk's receipts is merged into its record:
 
     the record's object for that group   outcome
     none                                 The receipt's object is added.
@@ -10,16 +8,17 @@ Its `Record` in etcd has a `StoredChunk`, `record.chunk`, which lists the publis
     another object                       The first one stays, and the receipt's object is abandoned (deleted later).
     another object, which is lost        The receipt's object replaces it.
 
-An object is lost if it is missing from the bucket or has the wrong size. Publishing keeps two invariants: an object is
-recorded only if it exists in the bucket, and a chunk only if its parent is published.
+Another object is normal, because workers can compute slightly different bytes for the same tokens. An object is lost if
+it is missing from the bucket or has the wrong size.
+
+Publishing keeps two invariants: an object is recorded only if it exists in the bucket, and a chunk only if its parent
+is published.
 
 The records are written in one or more transactions, parents first. Each is conditional on the records that were read.
 After a conflict the call starts over, and finds its earlier writes in place.
 
-Garbage collection (GC) can run at the same time, so Publish takes two precautions:
-
-- GC moves an object to the record's `deleting` list before it deletes it. A receipt for such an object is refused.
-- GC rewrites a key, the tenant's GC version, before it chooses what to remove. Each transaction is conditional on it.
+Garbage collection can run at the same time (`records.py` shows the races). A receipt is therefore refused if its object
+is marked for deletion, and each transaction is conditional on the tenant's GC version.
 """
 
 from __future__ import annotations

@@ -8,8 +8,6 @@ published a prompt of two chunks, etcd has these keys. A chunk's key has raw byt
     cache/ledger/7f3a.../<random>     a usage delta: +2 chunks and their bytes
     cache/rounds/7f                   the GC version, which exists once GC has looked at the tenant
 
-A transaction that changes a tenant's bytes or chunks also adds a usage delta. The tenant's usage is their sum.
-
 Deleting an object takes three steps, because etcd and the bucket cannot be changed in one transaction:
 
 1. Mark it for deletion: move it from the record's `objects` to its `deleting`. Lookups no longer return the object,

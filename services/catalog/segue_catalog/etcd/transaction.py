@@ -1,7 +1,6 @@
 """Typed comparisons and operations for etcd transactions, and their conversion to and from etcd's messages.
 
-A transaction atomically evaluates its comparisons, then runs its `success` operations if all of them hold and its
-`failure` operations otherwise. Each transaction that writes increments etcd's global revision.
+A transaction runs its `success` operations if all its comparisons hold, and its `failure` operations otherwise.
 """
 
 from __future__ import annotations

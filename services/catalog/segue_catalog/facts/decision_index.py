@@ -1,6 +1,5 @@
 """The index of routing decisions in etcd: one summary for each batch in the bucket, and the total of their sizes.
 
-`decisions.py` reads the summaries to skip batches in a query, and the total to keep the batches within their limits.
 Every transaction that adds or removes summaries is conditional on the total and rewrites it, so the total is exact.
 """
 

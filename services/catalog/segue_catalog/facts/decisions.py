@@ -6,11 +6,10 @@ Unix time in ms of its last record, and a content hash. Keys thus sort by time, 
     decisions/00020254/01750000000000-9f2c...
 
 After the object, a `BatchSummary` is written under the same key to the index in etcd. Queries use the summaries to skip
-the batches that cannot match. A summary has the batch's time range, its number of records, and its tags. A term is a
-filter such as `model=qwen`, a tag is a 4-byte hash of a term, and a batch has the tags of all terms that it matches.
+the batches that cannot match.
 
-There are two limits, which form one `Size`: the bytes of the index in etcd, and those of the batches in the bucket. An
-append first frees space by deleting the oldest batches, so the limits hold without garbage collection.
+Both the index in etcd and the batches in the bucket have a limit on their bytes. An append first frees space by
+deleting the oldest batches, so the limits hold without garbage collection.
 """
 
 from __future__ import annotations

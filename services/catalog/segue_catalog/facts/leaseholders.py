@@ -1,22 +1,14 @@
 """Record which ingress runs each background response (docs/decisions/0009-background-responses.md).
 
-A background response keeps running without a connected client. An ingress runs such responses under an etcd lease, and
-is then their leaseholder. Each lease has a random id, called `holder` in the code and the protos. The keys are:
+An ingress runs background responses under an etcd lease, and is then their leaseholder. Each lease has a random id,
+called `holder` in the code and the protos. The keys are:
 
     background/leases/<holder>          exists for as long as the lease does
     background/journals/<holder>        the pointer: the object key of the leaseholder's journal
     background/held/<holder>/<id>       the record of a running response, found by its leaseholder
     background/responses/<owner>/<id>   the same record, found by its response; both copies change together
 
-A journal is an object in the bucket with the recent tokens of all responses of one leaseholder. It is never changed.
-Instead, a new journal is uploaded and then committed, which means that the pointer is changed to name it.
-
-The catalog calls these methods on an ingress's behalf:
-
-1. `grant` creates the leaseholder. `renew` keeps its lease alive, and `release` ends it.
-2. `add` records a response when it starts.
-3. `read` and then `commit` switch to a new journal, several times a second.
-4. `remove_finished` removes the record when the response's result is stored.
+A new journal (`responses/journals.py`) is committed by changing the pointer to name it.
 
 The pointer and the records outlive the lease, so that another ingress can claim (take over) the responses:
 
@@ -24,8 +16,8 @@ The pointer and the records outlive the lease, so that another ingress can claim
 2. Its `commit` moves the records to itself. If their journal is lost, `remove_lost` removes them instead.
 3. `remove_pointer` removes the pointer once no records are left.
 
-When a client deletes a response, `write_tombstone` puts an empty value under `background/responses/`. The
-tombstone hides the response if a late write of its result brings the deleted object back.
+When a client deletes a response, its key under `background/responses/` gets an empty value. This tombstone hides the
+response if a late write of its result brings the deleted object back.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Model variants, identified by fingerprint, and the served names that map to them.
 
-In this module and in the protos, a model is one variant, and a `Model` message describes it. (The message's `variant`
-field is narrower: it names the numeric choices, such as device and dtype.) A served name is the model name that clients
-request. It lists fingerprints in order of preference. Registering a worker appends to the list; SetName replaces it.
+As in the protos, a model is one variant. A served name is the model name that clients request. It lists fingerprints in
+order of preference. Registering a worker appends to the list; SetName replaces it.
 
 Of a model's fields, only `max_context` and `weights_hash` may change after its first registration. An edit of
 config.json that does not affect the results changes the weights hash, but not the fingerprint.
@@ -11,11 +10,8 @@ The tokenizer and chat template belong to a name's workers and not to a fingerpr
 cache of given token ids. Each worker's `Endpoint` message names its bundle. Each name also keeps a fallback bundle in
 etcd, so that ingresses can still tokenize while the name has no worker.
 
-Workers of one variant can have different context lengths. A variant or a name has the longest among its registered
-workers. A name without workers has its last known context, which is stored with its fallback bundle. A variant without
+Workers of one variant can have different context lengths (`max_context` in registration.proto). A variant without
 workers has the longest that was ever registered, so that routers let its streams wait for a worker to return.
-
-The `encode_*` functions build the etcd values that a worker's registration writes. `RegisteredModels` reads them.
 """
 
 from __future__ import annotations

@@ -1,21 +1,14 @@
 """Register workers and keep their endpoints alive under etcd leases.
 
-A worker's endpoint is the `Endpoint` message with its address, variants and bundle. A registered worker has three keys:
+A worker has two leases, which each KeepAlive renews. One holds its endpoint. The other holds its serving key, and is
+`MAX_UNLISTED_S` longer. Routers go on using a worker for that long after its endpoint has expired, so a purge must wait
+as long for the worker's confirmation. `schema.py` lists the keys.
 
-    workers/<id>/epoch      the epoch of its latest process; this key has no lease
-    workers/<id>/endpoint   its endpoint, under a lease that each KeepAlive renews
-    serving/<id>            its id, epoch and SSD volume, under a second lease that is `MAX_UNLISTED_S` longer
+A new process gets the epoch `max(stored epoch + 1, Unix time in ms)`. The stored epoch keeps epochs increasing if the
+clock goes back. The time does so if etcd is restored from a backup, or garbage collection has deleted the epoch. A
+process whose lease has expired can register again under its epoch, unless a newer one exists.
 
-The serving key exists for purges, which wait until every running worker confirms that it has deleted the tenant's
-chunks. Routers go on using a worker for up to `MAX_UNLISTED_S` after its endpoint has expired, so purges wait as long.
-
-An epoch identifies one process of a worker, and routers use it to reject older processes. A new process gets
-`max(stored epoch + 1, Unix time in ms)`. The stored epoch keeps epochs increasing if the clock goes back. The time does
-so if etcd is restored from a backup, or garbage collection has deleted the epoch. A process whose lease has expired can
-register again under its epoch, unless a newer one exists.
-
-Registration also records the worker's variants and its served names, the model names that clients request
-(`models.py`). Each name keeps a fallback bundle, so that ingresses can still tokenize while the name has no worker.
+Registration also records the worker's variants, served names and fallback bundles (`models.py`).
 """
 
 from __future__ import annotations

@@ -9,13 +9,7 @@
 
 Operators start these jobs through the gRPC API, and `upkeep.py` starts eviction and garbage collection periodically.
 
-Each job gets a `Run`, which holds its clients and totals. `run.failure` is an error that the job has continued past,
-and `run.raise_failure()` raises it at the end. `run.take_reported()` returns the items removed since its last call.
-
-A `Phase` is an async generator that does its work while it is iterated. Its bare `yield` means that a progress message
-is due. `_collection_phases` and `_purge_phases` give the order of the phases.
-
-A `Remover` deletes chunks in two steps. It first marks their objects in etcd, and its `flush` then deletes them.
+`_collection_phases` and `_purge_phases` give the order of the phases.
 """
 
 from __future__ import annotations
@@ -187,9 +181,8 @@ class Collector:
         yield "models", remove_unused_bundles(run)
         yield "models", remove_unused_models(run)
 
-        # 4. An image of a prompt is pinned if a stored response may refer to it, and is otherwise temporary. Responses
-        #    go first, because those that remain decide which pinned images stay. Without a listing of the responses,
-        #    only temporary images can expire.
+        # 4. Responses go before images, because those that remain decide which pinned images stay. Without a listing of
+        #    the responses, only temporary images can expire.
         if manual or self._response_listing.is_due(run.now_ms):
             yield "responses", self._remove_responses_and_images(run)
         else:

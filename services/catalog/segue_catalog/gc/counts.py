@@ -1,11 +1,9 @@
 """Correct each tenant's count of the bytes in its stored responses and images, from a listing of the bucket.
 
-The counts enforce quotas, and a crash can leave them too high (`facts/tenant_bytes.py`). A collection calls
-`read_counts` before it lists the objects, and `recount` afterwards.
+A collection calls `read_counts` before it lists the objects, and `recount` afterwards.
 
-A `Count` has two numbers. `used` is the bytes in the bucket, and `written` is a running total of all increases. Suppose
-that `written` grows from 900 to 950 during a listing that finds 400 bytes. The listing may have missed those 50 bytes,
-so `used` is set to 450.
+Suppose that a count's `written` grows from 900 to 950 during a listing that finds 400 bytes. The listing may have
+missed those 50 bytes, so `used` is set to 450.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Delete old batches of routing decisions. Each batch is an object in the bucket with an index entry in etcd.
-
-A `Phase` is an async generator whose bare `yield` lets the caller send a progress message.
-"""
+"""Delete old batches of routing decisions. Each batch is an object in the bucket with an index entry in etcd."""
 
 from __future__ import annotations
 

@@ -5,16 +5,12 @@
 1. Decide how much each tenant loses (`fair_cuts`). This is max-min fairness: the largest tenants are cut to one common
    level, so a tenant can use whatever the others leave, and never loses a chunk to a tenant that has more.
 2. Scan each such tenant's chunks, and queue the least valuable ones (`_rank`):
-   a. Superseded windows: the sliding windows and recurrent states from old turns of a conversation. They go first,
-      because the conversation can still be restored from its latest turns.
+   a. Superseded windows (`ranking.py`). They go first, because the conversation can still be restored from its latest
+      turns.
    b. If there are too few of these, whole chunks, least recently used first and children before their parents.
 3. Remove chunks from the queue until the tenant is at its level (`removal.py`).
 4. Keep the rest of the queue for the next pass, because a scan reads all of a tenant's records. A queued chunk that is
    used in the meantime is skipped.
-
-A pass is a `Phase`: an async generator whose bare `yield` lets the caller send a progress message. Its `Run` is the
-context of one maintenance job, with the chunks' records in etcd, the bucket, the dry-run flag and any failure so far.
-Removal first marks objects for deletion in etcd, and `remover.flush()` then deletes them from the bucket.
 """
 
 from __future__ import annotations

@@ -1,21 +1,14 @@
 """Delete the images that are expired, evicted or purged, and recount the bytes of the remaining images.
 
-`segue_catalog/images.py` stores the images. An image that a stored response may refer to has pins, which are empty
-objects beside it. A pin covers the responses that are written between its creation and the end time in its key:
+`segue_catalog/images.py` explains pins. A pinned image is deleted with its pins once they have ended and no response
+from their time remains. A temporary image is deleted after a day, or earlier if its tenant is near
+`temporary_image_bytes`.
 
-    images/<owner>/<digest>                  the image
-    images/<owner>/<digest>_holds/<end ms>   a pin
-
-A pinned image is deleted with its pins once they have ended and no response from their time remains. An image without
-pins is temporary. It is deleted after a day, or earlier if its tenant is near `temporary_image_bytes`.
-
-etcd has two byte counts for each tenant. This module corrects the count of temporary images itself. Pinned images are
-counted together with stored responses, so their size is returned to `gc/responses.py` in `pinned_bytes`.
+This module corrects the count of temporary images itself. Pinned images are counted together with stored responses, so
+their size is returned to `gc/responses.py`.
 
 Deletions go by the listing alone, and each page is processed as soon as it is listed. An image that is uploaded again
 or pinned in that short time can be deleted by mistake. The ingress then uploads it again, as it does any lost image.
-
-A `Phase` is an async generator whose bare `yield` lets the caller send a progress message.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Delete the unused journals of background responses, and remove a purged tenant's tokens from the others.
 
-An ingress that runs background responses is their leaseholder, with the id `<holder>` (`facts/leaseholders.py`). Its
-journal is an object in the bucket with the recent tokens of all those responses. Its pointer is a key in etcd whose
-value is the object key of its current journal. A new journal is committed like this:
+A leaseholder's new journal is committed like this (`facts/leaseholders.py`):
 
 1. Read the pointer. Suppose that its etcd revision is 41.
 2. Upload the journal as `journals/<holder>/41-<random>`.
@@ -10,9 +8,6 @@ value is the object key of its current journal. A new journal is committed like 
 
 A journal that no pointer names is thus either garbage or between steps 2 and 3. To delete it safely, this module first
 rewrites the pointer with the same value. The revision is then no longer 41, so step 3 fails.
-
-Each public function is a `Phase` of garbage collection or of a purge (`collector.py`): an async generator whose bare
-`yield` lets the caller send a progress message.
 """
 
 from __future__ import annotations

@@ -1,9 +1,5 @@
 """Delete the bundles and the model records that neither a served name nor a registered worker refers to.
 
-A served name is the model name that clients request. It lists the fingerprints of its variants, and keeps the bundle of
-its last worker. Both functions are phases of garbage collection (`collector.py`): async generators whose bare `yield`
-lets the caller send a progress message.
-
 A bundle is deleted in steps. Its mark, the etcd key `unused-bundles/<digest>`, records the current step:
 
     no mark  --found unused-->  the Unix time  --a week later-->  DELETING  --object deleted-->  no mark

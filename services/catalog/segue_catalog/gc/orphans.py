@@ -1,12 +1,7 @@
 """Remove the data that takes space in the bucket without a record: orphaned objects and unfinished uploads.
 
-These are phases of garbage collection and of a purge (`collector.py`). Both kinds are rare. A worker reports the
-objects that it has uploaded but will not publish, so only a crash leaves any behind.
-
-A `Remover` deletes orphans in two steps. `discard` marks the objects that no chunk refers to in etcd, so that workers
-cannot publish them any more, and `flush` deletes the marked objects from the bucket.
-
-A `Phase` is an async generator whose bare `yield` lets the caller send a progress message.
+Both kinds are rare. A worker reports the objects that it has uploaded but will not publish, so only a crash leaves any
+behind.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Decide which of a tenant's chunks to remove, and in which order. This module does no I/O.
 
-`removal.py` scans a tenant's records into a `ChunkForest`, which eviction, expiry and repair then query. Chunks form
-trees in which each chunk continues its parent's tokens and is useless without it. A use of a chunk therefore counts as
-a use of its ancestors:
+Chunks form trees in which each chunk continues its parent's tokens and is useless without it. A use of a chunk
+therefore counts as a use of its ancestors:
 
     A (last used 9:00) --+-- B (9:05) ---- C (11:00)
                          +-- D (10:00)

@@ -6,15 +6,12 @@ the chunk hash in the key, which exposes misplaced objects. Only the header and 
 The bucket is read one page at a time, so a chunk can be recorded before its parent. Recorded objects are not read
 again, so a rebuild continues where an earlier one failed. It can run beside live workers.
 
-An operator starts a rebuild with `segue cache rebuild`. A cluster owns the bucket if its etcd is known to describe that
-bucket (`ownership.py`), which is no longer so after a loss of data. With `--adopt`, a rebuild takes such a bucket over:
+After a loss of data, the cluster no longer owns its bucket (`ownership.py`). `segue cache rebuild --adopt` takes such a
+bucket over:
 
 1. Restore the models, served names and retention limits from their backup in the bucket.
 2. Record the chunks.
 3. Take ownership, unless the store has failed to return some object.
-
-A chunk's `Record` (`chunks/records.py`) lists its published objects in `chunk.objects`, and the objects that garbage
-collection has marked for deletion in `chunk.deleting`. The chunk is `published` if the first list is not empty.
 """
 
 from __future__ import annotations
@@ -47,7 +44,7 @@ _MAX_DETAIL_CHARS = 300
 _MAX_FAILURES_IN_A_ROW = 2 * CONCURRENT_REQUESTS  # After this many failed reads, the whole store counts as down.
 
 _Objects = dict[ObjectKey, ListedObject]
-"""Listed objects by their parsed keys. An object key has a fingerprint, an owner, a chunk hash and a layer group."""
+"""Listed objects by their parsed keys."""
 
 
 class _Rejection(NamedTuple):
@@ -155,8 +152,7 @@ class Rebuild:
         fingerprints = {key.fingerprint for key in usable}
         required_groups = {fingerprint: await self._required_groups(fingerprint) for fingerprint in fingerprints}
 
-        # `update` reads each record, calls `merge` on it and writes it, and starts over after a conflicting write. The
-        # rejections are therefore collected by object key, so that each is reported once.
+        # `merge` is called again after a conflict. The rejections are collected by key, so that each is reported once.
         rejected: dict[str, _Rejection] = {}
 
         def merge(record: Record) -> list[ObjectKey] | None:
@@ -215,7 +211,7 @@ class Rebuild:
                 if getattr(metadata, name) != getattr(key, name):
                     raise SwappedObjectError(f"its {name} is {getattr(metadata, name)}")
 
-            # A slot is the byte range of one tensor. The token ids are often within the bytes that were already read.
+            # The token ids are often within the bytes that were already read.
             slot = next(slot for slot in header.format.slots if slot.name == TOKENS_TENSOR)
             token_bytes = head[slot.offset : slot.offset + slot.nbytes]
             if len(token_bytes) < slot.nbytes:

@@ -1,15 +1,8 @@
 """Remove chunks and their objects while workers go on publishing and restoring.
 
-A chunk's `Record` in etcd (`chunks/records.py`) has two lists of objects in the bucket:
-
-    chunk.objects    The published objects. The chunk is `published` if there are any.
-    chunk.deleting   The objects that are marked for deletion. Lookups ignore them, and workers cannot publish them.
-
-A record `needs_erasing` if it has marked objects, or if it is corrupt and so has no object at all.
-
 Eviction, expiry, purge, repair and the search for orphans decide what to remove, and all use a `Remover` for it:
 
-1. `scan` bumps the tenant's GC version (see below) and reads its chunks, from which the caller builds a `RemovalQueue`.
+1. `scan` bumps the tenant's GC version and reads its chunks, from which the caller builds a `RemovalQueue`.
 2. `mark_next` marks the queued objects for deletion. Marking comes first, so that no lookup returns an object that
    is gone.
 3. `flush` deletes the marked objects from the bucket, in large batches.
@@ -18,16 +11,8 @@ Eviction, expiry, purge, repair and the search for orphans decide what to remove
 
 `purge` and `mark_unreferenced` need no queue. They mark their objects directly, in place of steps 1 and 2.
 
-A chunk must stay if it gains a child between steps 1 and 2. The GC version ensures that. It is an etcd key of which
-only the revision matters, and bumping it means rewriting it. For a chunk that was last written at revision 80:
-
-    revision 100   `scan` bumps the GC version. Publish calls that are under way see the change, and start over.
-    revision 101   Publish adds a child. The parent is older than the GC version, so Publish rewrites it as well.
-    later          `mark_next` skips the parent, because its revision, 101, is above the queue's, 100.
-
-Recording a use also rewrites a chunk's record, with the same effect. Only `_UNCONDITIONAL_REASONS` skip no chunk.
-
-The methods that return a `Phase` are async generators, whose bare `yield` lets the caller send a progress message.
+A chunk must stay if it gains a child or is used between steps 1 and 2. Either rewrites its record, so `mark_next` skips
+the records that are newer than the bump (`chunks/records.py` has an example). Only `_UNCONDITIONAL_REASONS` skip none.
 """
 
 from __future__ import annotations
@@ -65,9 +50,8 @@ class RemovalQueue:
     Attributes:
         owner: The tenant's owner id.
         revision: etcd's revision when the scan began. A chunk that was written later is kept, with its ancestors.
-        reason: Why the chunks are removed. With SUPERSEDED, they lose only their windows: the objects of the layer
-            groups with a sliding window or recurrent state.
-        short_hashes: The remaining chunks, children first. A short hash is a hash's first 8 bytes, as an integer.
+        reason: Why the chunks are removed. With SUPERSEDED, they lose only their windows.
+        short_hashes: The remaining chunks, children first.
         has_kept_child: The short hashes of the chunks that must stay because one of their children has stayed.
     """
 
@@ -90,11 +74,7 @@ class RemovalQueue:
 
 
 class Remover:
-    """The removals of one maintenance job. Call `flush` at the end, or the objects stay until their tenant's next scan.
-
-    Records are changed with `ChunkRecords.update`. It reads each record, passes it to a callback, and writes it unless
-    the callback returns None. After a conflicting write it calls the callback again.
-    """
+    """The removals of one job. Call `flush` at the end, or the objects stay until their tenant's next scan."""
 
     def __init__(self, run: Run) -> None:
         self._run = run

@@ -34,7 +34,7 @@ async def repair_tenant(
     records = run.records
 
     # 1. Check every recorded object in the bucket. There can be millions of chunks, so each is remembered by its short
-    #    hash, the first 8 bytes as an integer. That is enough to read its record again.
+    #    hash. That is enough to read its record again.
     possibly_lost = array("Q")
     async for page in records.scan(owner):
         for batch in batched(page, _RECORDS_PER_STEP):

@@ -1,20 +1,16 @@
 """Delete the stored responses of `/v1/responses` that are expired, deleted or purged, and then their images.
 
-Each public function is a `Phase` of garbage collection or of a purge (`collector.py`): an async generator whose bare
-`yield` lets the caller send a progress message. `run.delete` returns the keys that the store refused to delete.
-
 The phases work on two kinds of object in the bucket:
 
     responses/<owner>/<id>            a stored response (`responses/store.py`)
     responses/<owner>/<id>.<random>   a spill: the older tokens of a running background response
 
-A background response runs without a connected client, on an ingress that is called its leaseholder. While it runs, it
-has a record in etcd. Deleting it leaves a tombstone there, because a late write of its result can recreate its object.
-The tombstone tells this module to delete the object again. `Leaseholders.locate` reads both records and tombstones.
+A late write of a background response's result can recreate its object after a deletion. The response's tombstone tells
+this module to delete the object again.
 
-An image of a prompt is pinned if a stored response may refer to it. The catalog cannot see those references, so it
-divides time into periods of `PIN_PERIOD_MS`. This module notes the periods in which each tenant's responses were
-written, and `gc/images.py` keeps a pinned image while any response remains from a period that its pins cover.
+The catalog cannot see which images a response refers to, so it divides time into periods of `PIN_PERIOD_MS`. This
+module notes the periods in which each tenant's responses were written, and `gc/images.py` keeps a pinned image while
+any response remains from a period that its pins cover.
 """
 
 from __future__ import annotations

@@ -8,13 +8,7 @@ have uploaded but will not publish. Only the process with the collection lock (`
 
 Each step repeats in an asyncio task of its own, so that a hung object store or a long collection delays no other step.
 
-The steps store their findings in this process's `Budget` (`chunks/budget.py`), by which it accepts or refuses chunks:
-
-    total, limit   The bytes and chunks that are in the bucket, and the amounts above which eviction starts.
-    ratio          The larger of the two fractions `total / limit`.
-    exceeded       An event that is set whenever `ratio` is found to be above 1.
-    etcd_ratio     The used fraction of etcd's quota.
-    owns_bucket    Whether etcd is known to describe this bucket (`ownership.py`). If not, uploads and collection stop.
+The steps store their findings in this process's `Budget`, by which it accepts or refuses chunks.
 """
 
 from __future__ import annotations
@@ -138,7 +132,7 @@ class Upkeep:
 
     async def measure_cache(self) -> None:
         """Read the total usage of all tenants, and how late the next collection is."""
-        # A tenant's usage is stored as many small changes. The process with the lock also merges them into one key.
+        # The process with the lock also merges each tenant's usage deltas.
         usage = await self._records.usage_counter.read(merge=self.lock.held.is_set())
         self._budget.set_total(sum(usage.values(), Usage()))
         total = self._budget.total
@@ -150,11 +144,7 @@ class Upkeep:
         self._metrics.collection_overdue.set(max(0.0, schedule.overdue_s))
 
     async def refresh_ownership(self) -> None:
-        """Check that this cluster owns the bucket.
-
-        If chunks have been published, also advance a counter that is kept both in etcd and in the bucket. If etcd is
-        later restored from an older backup, its counter is then behind the bucket's, which reveals the restore.
-        """
+        """Check that this cluster owns the bucket, and advance the ownership counter if chunks have been published."""
         commits = self._publisher.commits
         has_published = commits != self._commits_at_refresh
         try:

@@ -1,9 +1,6 @@
 """Delete the etcd records of workers and SSD volumes that have been gone for a week.
 
-A Deployment gives every pod a new worker id, so these records would otherwise pile up. There are two kinds: a worker's
-latest epoch (`facts/workers.py`), and its confirmation of the purges that it has carried out (`facts/cleanup.py`).
-
-A `Phase` is an async generator whose bare `yield` lets the caller send a progress message.
+A Deployment gives every pod a new worker id, so epochs and confirmations of purges would otherwise pile up.
 """
 
 from __future__ import annotations

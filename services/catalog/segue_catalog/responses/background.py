@@ -1,15 +1,7 @@
 """The catalog's calls for background responses (docs/decisions/0009-background-responses.md).
 
-A background response of `/v1/responses` keeps running without a connected client. An ingress runs such responses under
-a lease, and is then their leaseholder, with the id `holder`. This module works with the following state:
-
-    record    In etcd. It says which leaseholder runs a response (`facts/leaseholders.py`).
-    journal   In the bucket. It has an entry with the `recent` tokens of each response of one leaseholder.
-    spill     In the bucket. It has one response's older tokens, those before `recent.start`.
-    pointer   In etcd. It names a leaseholder's current journal. Changing it to a new journal commits that journal.
-
-A `LeaseholderState` is one leaseholder's `pointer` and `records` as they were read. Its `responses` are the parsed
-records. The leaseholder calls:
+The records of the responses are in etcd (`facts/leaseholders.py`), and their tokens are in the bucket (`journals.py`).
+The ingress that runs a response, its leaseholder, calls:
 
 1. `start`, which stores the queued response and its record.
 2. `sync`, several times a second, with the new tokens of all its responses. This commits a new journal.
@@ -19,8 +11,6 @@ records. The leaseholder calls:
 One transaction commits the journal and moves the claimed records, so tokens that were read never change.
 
 Any ingress can `read` the committed tokens, or `cancel` a response.
-
-The module `journals` has functions on a journal in memory, and its `JournalStore` reads and writes the bucket.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ object of its own, every 20 seconds. For a response with 530 tokens:
     journals/<leaseholder>/<revision>-<random>   the journal:  `recent.start` is 500, with tokens 500 to 529
 
 Both objects are the BLAKE3-256 hash of their content, followed by that content. No key is written twice. A journal
-takes effect when the ingress's pointer in etcd is changed to name it (`facts/leaseholders.py`). That commit succeeds
-only while the pointer still has the etcd revision in the journal's key.
+takes effect when it is committed in etcd (`facts/leaseholders.py`), which succeeds only while the ingress's pointer
+still has the revision in the journal's key.
 """
 
 from __future__ import annotations

@@ -4,10 +4,7 @@ Each response is one object, `responses/<owner>/<id>`, with two parts. A client 
 
     | length of part 1 (big-endian uint32) | part 1: the body's head | part 2: the rest of the body, and the job |
 
-Each part is a BLAKE3-256 hash followed by a serialized `StoredResponse`. The catalog does not interpret these fields:
-
-    body   The response with its conversation. Its head is its first `head_bytes`, a number that the ingress chooses.
-    job    The description from which an ingress runs a background response. Other responses have none.
+Each part is a BLAKE3-256 hash followed by a serialized `StoredResponse`. The catalog interprets neither body nor job.
 
 Responses never refer to each other, so they can be deleted in any order. etcd holds only each tenant's total size, so
 they survive the loss of etcd.
