@@ -3,8 +3,8 @@
 A job is admitted, first come first served, once the device has room for its prompt beside the running jobs. The worker
 then chooses the fastest prefix to load, using its true costs. Loads run beside the device, and its loads from one tier
 take turns. A block that both a peer and the object store have comes from the one that is free first.
-Once the load is done and a lane (a slot in the batch) is free, the prefix is copied to the device and the rest of the
-prompt is prefilled, first come first served. The job then decodes one token per step.
+Once the load is done and a lane is free, the prefix is copied to the device and the rest of the prompt is prefilled,
+first come first served. The job then decodes one token per step.
 
 As on a real worker, a job keeps the device pages that it matched. It can also share a prefix that an earlier job is
 about to compute or restore. Answers may outgrow the device, because preemption is not modelled.

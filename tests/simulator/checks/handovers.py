@@ -1,11 +1,9 @@
 """Checks when a router begins and ends prefetches, and when it switches a stream to its successor.
 
-In a handover, the router first sends a prefetch: a request of its own for one token, which brings the stream's KV cache
-onto the successor. It then cancels the stream's attempt and offers the stream to that worker, which is the switch.
+The switch is the moment at which the router cancels the stream's attempt and offers the stream to the successor.
 
 Like `RouterChecker`, this checker sees only events and effects. A prefetch has no submission and no final delivery, so
-setting and cancelling its deadline timer mark its start and end. `stream_id(request_id)` is empty unless the request is
-a prefetch.
+setting and cancelling its deadline timer mark its start and end.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ take effect or be ignored, and whether a live request still has a plan, offer or
 
 `nodes.router.RouterNode` passes every event, with the machine's effects, to `RouterChecker.check`. An attempt's first
 tokens arrive as a delta, which is an event. Its later token runs bypass the machine, and go to `check_run`.
-`stream_id(request_id)` is empty unless the request is a prefetch.
 """
 
 from __future__ import annotations
