@@ -127,7 +127,8 @@ async def test_alerts_evaluate_without_errors(prometheus: Prometheus) -> None:
     await assert_data(prometheus, ['max_over_time(ALERTS{alertname="SegueRequestsFailing", alertstate="pending"}[1h])'])
 
 
-async def test_every_metric_in_the_runbook_exists(prometheus: Prometheus) -> None:
-    names = set(re.findall(r"`(segue_\w+)[`{]", (REPO_ROOT / "docs/runbook.md").read_text()))
+async def test_every_metric_in_the_runbook_and_in_troubleshooting_exists(prometheus: Prometheus) -> None:
+    pages = (REPO_ROOT / "docs/runbook.md").read_text() + (REPO_ROOT / "docs/troubleshooting.md").read_text()
+    names = set(re.findall(r"`(segue_\w+)[`{]", pages))
     assert names
     await assert_data(prometheus, names)
