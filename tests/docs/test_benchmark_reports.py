@@ -10,10 +10,13 @@ from tests.support.paths import REPO_ROOT
 
 PAGE = (REPO_ROOT / "docs/benchmarks.md").read_text()
 REPORTS = sorted(REPO_ROOT.glob("benchmarks/reports/*.json"))
+# The output of the demo, the chaos test and the soak.
+TEXT_REPORTS = sorted(path for path in REPO_ROOT.glob("benchmarks/reports/*") if path.suffix in {".md", ".txt"})
 MAX_REPORT_BYTES = 60_000
 
 MEASURED = re.compile(r"[Mm]easured at commit `(\w+)` \(\[raw report\]\(\.\./benchmarks/reports/([\w.-]+)\)\)")
 PUBLISHED = re.compile(r"[Pp]ublished at commits? `\w+`.* not kept")
+LOCAL_PATH = re.compile(r"(?<![\w/])/(?:home|root|tmp|work|dev|Users)/\S*")
 
 each_report = pytest.mark.parametrize("path", REPORTS, ids=lambda path: path.name)
 
@@ -33,7 +36,15 @@ def test_a_report_is_small_and_names_a_clean_commit_but_no_local_path(path: Path
     assert report["date"]
     assert report["machine"]
     assert path.stat().st_size <= MAX_REPORT_BYTES
-    assert re.findall(r"(?<![\w/])/(?:home|root|tmp|work|dev|Users)/\S*", text) == []
+    assert LOCAL_PATH.findall(text) == []
+
+
+@pytest.mark.parametrize("path", TEXT_REPORTS, ids=lambda path: path.name)
+def test_a_text_report_is_small_and_names_a_commit_but_no_local_path(path: Path) -> None:
+    text = path.read_text()
+    assert re.search(r"commit `[0-9a-f]{7,40}`", text)
+    assert path.stat().st_size <= MAX_REPORT_BYTES
+    assert LOCAL_PATH.findall(text) == []
 
 
 def test_every_section_with_a_table_states_its_commit() -> None:
