@@ -1,7 +1,7 @@
 """The `segue` command line. `__main__` registers the commands.
 
 - `up`, `chat`, `demo`, `top`, `dashboard`, `decisions`, `secrets`, `keys`, `models` and `cache` implement the commands
-  of those names.
+  of those names. `chat` uses `kill` and `word_wrap`.
 - `embedded` runs a whole cluster on this machine, and `discovery` lets other commands find that cluster.
 - `options`, `connection` and `output` are shared by the commands that use a cluster. `kubernetes` connects these
   commands to a cluster in a namespace.

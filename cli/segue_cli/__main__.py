@@ -7,7 +7,7 @@ from importlib import metadata
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperGroup, TyperOption
+from typer.core import TyperCommand, TyperGroup, TyperOption
 
 from segue.redaction import redact
 from segue_cli.cache.app import app as cache_commands
@@ -29,6 +29,7 @@ class _Commands(TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         _hide_flag_types(self, ctx)
+        _use_plain_help(self)
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
@@ -49,6 +50,15 @@ def _hide_flag_types(command: Any, ctx: Any) -> None:
     if isinstance(command, TyperGroup):
         for subcommand in command.commands.values():
             _hide_flag_types(subcommand, ctx)
+
+
+def _use_plain_help(group: TyperGroup) -> None:
+    """List each command's options as plain text. At 80 columns, Typer's table cuts off long names and defaults."""
+    for command in group.commands.values():
+        if isinstance(command, TyperGroup):
+            _use_plain_help(command)
+        elif isinstance(command, TyperCommand):
+            command.rich_markup_mode = None
 
 
 app = typer.Typer(
@@ -90,11 +100,14 @@ def chat(
     temperature: Annotated[float, typer.Option(min=0, max=2, help="Sampling temperature; 0 is greedy.")] = 0.2,
     max_tokens: Annotated[int | None, typer.Option(min=1, metavar="N", help="Token limit of each answer.")] = None,
 ) -> None:
-    """Chat with a served model, and see how much of each prompt came from the KV cache."""
+    """Chat with a served model, and see how much of each prompt came from the KV cache.
+
+    In a cluster of your own `segue up`, type /kill to see a failover in the middle of the next answer.
+    """
     require_extra("embedded", needed_by="`segue chat`")
     from segue_cli import chat as chat_command
 
-    raise typer.Exit(chat_command.run(cluster.api_url(), cluster.api_key(), model, system, temperature, max_tokens))
+    raise typer.Exit(chat_command.run(cluster, model, system, temperature, max_tokens))
 
 
 # The help lists the commands in the order of registration.

@@ -147,8 +147,12 @@ class Connection:
             return _local_cluster(or_suggest="--url URL").api_key or NO_API_KEY
 
         # The user has named an address. A local cluster's key is used only if `--url` is that cluster's own API.
-        key_by_url = {cluster.api_url: cluster.api_key for cluster in running_clusters()}
-        return key_by_url.get(self._options.url or "") or NO_API_KEY
+        local = self.local_cluster_at(self._options.url or "")
+        return local.api_key if local and local.api_key else NO_API_KEY
+
+    def local_cluster_at(self, url: str) -> LocalCluster | None:
+        """Return the running local cluster whose API has exactly this base URL, if there is one."""
+        return next((cluster for cluster in running_clusters() if cluster.api_url == url), None)
 
     def keys(self) -> KeyStore:
         """Return the keys file that `segue keys` edits.

@@ -29,6 +29,8 @@ class LocalCluster(BaseModel):
         catalog: HOST:PORT of the catalog.
         s3_settings: The catalog's `s3_*` settings, with credentials, which `segue cache verify` needs.
         api_key: The key that `segue up --host` has created, if any.
+        base_models: The served names of the models that it was started with, so without LoRA adapters and aliases.
+        pid: The process id of `segue up`, which is the parent of the workers.
     """
 
     state: Path
@@ -37,6 +39,8 @@ class LocalCluster(BaseModel):
     catalog: str
     s3_settings: dict[str, str]
     api_key: str | None = None
+    base_models: list[str] = []
+    pid: int | None = None
 
 
 class DiscoveryError(RuntimeError):

@@ -144,6 +144,8 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs, api_key: str | None, *, p
             catalog=cluster.catalog_target,
             s3_settings=cluster.s3_server.service_settings,
             api_key=api_key,
+            base_models=list(cluster.model_folders),
+            pid=os.getpid(),
         )
         message = ready_message.compose(cluster, dashboard_link, logs.folder, api_key, public=public)
         with announce(addresses):

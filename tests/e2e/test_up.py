@@ -21,7 +21,7 @@ from segue_worker.models.tiny import write_tiny_without_weights
 from tests.e2e.support import SEGUE, TIMEOUT_S
 from tests.services.worker.engines.remote.scripted_server import ScriptedServer, listening
 from tests.support.paths import REPO_ROOT
-from tests.support.processes import alive, descendants, run_command, start_process
+from tests.support.processes import CommandResult, alive, descendants, run_command, start_process
 
 UP = (*SEGUE, "up", "--echo", "--port", "0")
 EXIT_INTERRUPTED = 128 + signal.SIGINT  # The shell's convention.
@@ -117,7 +117,39 @@ async def test_first_session_from_start_to_ctrl_c(tmp_path: Path, monkeypatch: p
         for command in (["top", "--once"], ["cache", "verify"], ["decisions", "list"]):
             result = await run_command([*SEGUE, *command], TIMEOUT_S)
             assert result.code == 0, result.output
+        await assert_chat_shows_a_failover(up, example["url"])
         assert await up.stop(signal.SIGINT) == 0
+
+
+async def run_chat(lines: Sequence[str], *flags: str) -> CommandResult:
+    script = 'printf "%s\\n" "$1" | "${@:2}"'
+    return await run_command(["bash", "-c", script, "-", "\n".join(lines), *SEGUE, "chat", *flags], TIMEOUT_S)
+
+
+async def assert_chat_shows_a_failover(up: UpProcess, url: str) -> None:
+    """`/kill` kills nothing through another URL or under a short answer. A long answer moves, and stays the same."""
+    workers = up.pids("worker")
+    question = "Tell me about the sea."
+    # The URL leads to the same cluster, but the chat cannot know that.
+    foreign = await run_chat(["/kill", question], "--max-tokens", "30", "--url", url.replace("127.0.0.1", "127.1"))
+    assert "[refused: /kill works only in a cluster that your own" in foreign.stderr, foreign.output
+    assert "TTFT" in foreign.stderr and "/kill shows a failover" not in foreign.stderr
+    short = await run_chat(["/kill", question], "--max-tokens", "2")
+    assert "[nothing was killed: the answer ended too soon" in short.stderr, short.output
+    assert all(map(alive, workers))
+
+    # An answer takes at least 5 s. The second one shows that `/kill` applies only once.
+    chat = await run_chat(["/kill", question, "/new", question], "--max-tokens", "1000", "--temperature", "0")
+    assert chat.code == 0 and "/kill shows a failover" in chat.stderr, chat.output
+    (killed,) = re.findall(r"\[kill -9 (worker-\d)\]", chat.stderr)
+    moved = re.search(r"\[moved to (worker-\d) after token (\d+), with a pause of \d+\.\d s", chat.stderr)
+    assert moved and moved[1] != killed and 0 < int(moved[2]) < 1000, chat.stderr
+    assert re.search(rf"{killed} · tier .*\n → {moved[1]} · tier ", chat.stderr)
+    half = len(chat.stdout) // 2
+    assert chat.stdout[:half] == chat.stdout[half:]
+
+    await up.wait_for_output(f"{killed} +\\| supervisor: was killed by SIGKILL; starting it again")
+    assert sum(map(alive, workers)) == 1
 
 
 @pytest.mark.slow
@@ -127,6 +159,8 @@ async def test_crashed_services_restart_and_a_hangup_stops_them_gracefully(tmp_p
         signal.signal(signal.SIGHUP, lambda *_: None)
     async with segue_up("--workers", "1") as up, httpx2.AsyncClient(timeout=TIMEOUT_S) as http:
         url = (await up.wait_for_output(CURL_EXAMPLE))["url"] + "/completions"
+        chat = await run_chat(["/kill"])
+        assert chat.code == 1 and "[refused: echo has no second ready worker" in chat.stderr, chat.output
         for service in ("worker", "ingress"):
             os.kill(up.pids(service)[0], signal.SIGKILL)
             await up.wait_for_output(f"{service}.*starting it again")

@@ -59,7 +59,7 @@ def _summary(cluster: Cluster, dashboard_link: str, log_folder: Path, api_key: s
     return (
         f"\nSegue is ready. Ctrl-C stops it.\n\n{table}\n\n"
         f"Try these in another terminal{key_hint}:\n\n"
-        f"{segue} chat        # chat, and see what each turn reused\n"
+        f"{segue} chat        # chat, and type /kill to see a failover\n"
         f"{segue} {second_command}\n"
         f"{_curl_example(cluster, next(iter(cluster.model_folders)))}\n"
     )

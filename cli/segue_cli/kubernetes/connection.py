@@ -74,6 +74,9 @@ class KubernetesConnection(Connection):
         fits_in_header = key.isascii() and key.isprintable()
         return key if key and fits_in_header else NO_API_KEY
 
+    def local_cluster_at(self, url: str) -> None:
+        """A forwarded port is on this machine, but the cluster behind it is not."""
+
     def keys(self) -> KeyStore:
         return KeysInSecret(self._kubectl)
 
