@@ -32,11 +32,8 @@ async def stream_through_crash(cluster: Cluster, api: ApiClient, report: Report,
     """Stream a background response, kill the cluster partway, and check the events that the client receives.
 
     Returns:
-        The new row of the report, or None if the step was skipped or no kill interrupted an answer.
+        The new row of the report, or None if no kill interrupted an answer.
     """
-    if not cluster.etcd_server.safe_to_kill:
-        narrate("      skipped: this etcd can lose data when it is killed; use 3.4.22, or 3.5.6 or newer")
-        return None
     if cluster.workers_start_sequentially:
         narrate("      keeping one worker, because two copies of vLLM cannot start on a GPU at once")
         for name in list(cluster.workers)[1:]:
@@ -56,8 +53,11 @@ async def stream_through_crash(cluster: Cluster, api: ApiClient, report: Report,
 
     turn = report.add_turn(Case.FAILOVER, _NAME, stream.answer)
     _check_events(report, turn, stream, tokens)
-    names = ", ".join(child.spec.name for child in cluster.children)
-    narrate(f"      killed {names}")
+    etcd = cluster.etcd_server
+    killed = [child.spec.name for child in cluster.children if child is not cluster.etcd or etcd.safe_to_kill]
+    narrate(f"      killed {', '.join(killed)}")
+    if not etcd.safe_to_kill:
+        narrate(f"      stopped etcd cleanly instead, because its version {etcd.version} can lose data at kill -9")
     narrate(f"      the stream continued after a gap of {turn.answer.max_gap_ms / 1e3:.0f} s")
     return turn
 

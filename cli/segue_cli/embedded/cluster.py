@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import urllib.request
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
@@ -342,14 +343,15 @@ class Cluster:
     async def kill_all(self) -> None:
         """Send SIGKILL to every process at once, and wait until all have restarted and found each other.
 
-        The caller should check `etcd_server.safe_to_kill` first, since some etcd releases lose data when killed.
+        An etcd that is not `safe_to_kill` gets SIGTERM instead, so that it stops cleanly before its restart.
 
         Raises:
             RuntimeError: One of `START_ERRORS`, if the cluster does not come back.
         """
         restarts_before = {child: child.restarts for child in self.children}
         for child in restarts_before:
-            child.kill()
+            needs_clean_stop = child is self.etcd and not self.etcd_server.safe_to_kill
+            child.kill(signal.SIGTERM if needs_clean_stop else signal.SIGKILL)
         for child, count in restarts_before.items():
             await child.wait_restarted(count + 1, child.spec.ready_timeout_s)
         await self._wait_for_discovery()
