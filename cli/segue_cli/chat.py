@@ -1,7 +1,6 @@
 """`segue chat`: a streaming terminal chat that shows how each turn was served.
 
-It is an ordinary client of the OpenAI-compatible API. The last chunk of a stream has one field beyond OpenAI's, the
-`segue` object, which names the worker and counts the cached tokens (docs/api.md). The code calls that object `served`.
+It is an ordinary client of the OpenAI-compatible API. The code calls a response's `segue` object `served`.
 """
 
 from __future__ import annotations

@@ -192,7 +192,7 @@ def run(target: Target, command: Callable[[Any], Awaitable[T]], service: Role = 
 
     Args:
         target: The service to connect to.
-        command: Receives the generated client.
+        command: Receives the generated client. Its type is `Any`, because the generated types describe a blocking one.
         service: The service's role, which its certificate must prove.
 
     Raises:

@@ -1,7 +1,7 @@
 """Tell the user which optional dependencies a command lacks.
 
-An extra is a group of them in pyproject.toml, as in `pip install segue[embedded]`. The commands that inspect and manage
-a cluster work without any extra. The others call `require_extra` before they import an optional package.
+The commands that inspect and manage a cluster work without any extra. The others call `require_extra` before they
+import an optional package.
 """
 
 from __future__ import annotations

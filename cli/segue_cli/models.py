@@ -1,14 +1,10 @@
 """The `segue models` commands, which list and remove the names under which a cluster serves its models.
 
-The catalog maps each served name to the fingerprints of its variants. A name stays there after its last worker has
-stopped, so that requests wait through a restart instead of getting 404. `segue models rm` removes such a name.
+A name stays in the catalog after its last worker has stopped, so that requests wait through a restart instead of
+getting 404. `segue models rm` removes such a name.
 
-A registered worker (an endpoint) lists the fingerprints that it runs in `models`, and the names under which it has
-registered them in `names`. Routing goes by fingerprint, so `ls` counts every worker that runs one of a name's variants.
-`rm` checks `names` instead, because only a worker that registered the name would register it again.
-
-`options.connected` adds the options that choose a cluster, and supplies `cluster`. `connection.run` calls a function
-with `stub`, the catalog's asyncio gRPC client. Its type is `Any`, because the generated types describe a blocking one.
+Routing goes by fingerprint, so `ls` counts every worker that runs one of a name's variants. `rm` checks the names under
+which workers have registered instead, because only such a worker would register the name again.
 """
 
 from __future__ import annotations

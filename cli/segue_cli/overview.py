@@ -2,9 +2,6 @@
 
 Workers and queues come from one router. Cache hits and TTFT are computed from the catalog's latest decision records,
 which cover every router but are written only after a request has ended (docs/routing.md, "Inspecting decisions").
-
-A decision record lists the candidates (`ranked`) and the attempts. An attempt's `choice` is an index into `ranked`.
-A request can have several records. In each, `resumed_at` is the number of tokens that the answer had before that plan.
 """
 
 from __future__ import annotations

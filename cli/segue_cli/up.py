@@ -1,8 +1,4 @@
-"""Run the cluster of `segue up` until Ctrl-C, and tell the user how to use it.
-
-`embedded.commands` checks the options and calls `run`. This module starts the processes through `embedded.cluster`,
-serves the dashboard, registers the cluster with `discovery` for other commands, and prints `ready_message`.
-"""
+"""Run the cluster of `segue up` until Ctrl-C, and tell the user how to use it."""
 
 from __future__ import annotations
 

@@ -1,10 +1,7 @@
 """The `segue cache` commands, which inspect and maintain the KV cache in the bucket. docs/cache.md is their user guide.
 
-The catalog does nearly all the work. Each command passes a function to `connection.run`, which calls it with `stub`, a
-gRPC client of the catalog. `options.connected` adds the options that choose a cluster, and supplies `cluster`.
-
-`gc`, `purge`, `rebuild` and `verify --repair` each start a maintenance job in the catalog, which streams its progress.
-`client.follow_job` merges that stream into one response, whose `collected` lists the removed items.
+The catalog does nearly all the work. `gc`, `purge`, `rebuild` and `verify --repair` each start a maintenance job there,
+which streams its progress.
 """
 
 from __future__ import annotations

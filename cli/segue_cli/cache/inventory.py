@@ -1,8 +1,4 @@
-"""Summarize the catalog's responses and convert them into the documents that `segue cache --json` prints.
-
-A `Chunk` is the catalog's record of a chunk. It has one receipt for each of its objects, with the object's layer group,
-key and size. A `ListedChunk` adds the variant's fingerprint and the time of the last use.
-"""
+"""Summarize the catalog's responses and convert them into the documents that `segue cache --json` prints."""
 
 from __future__ import annotations
 

@@ -3,8 +3,7 @@
 Everything is laid out for 80 columns. Totals give fingerprints and owner ids in full, because other commands take them
 as arguments. Chunk hashes are abbreviated, because commands accept any unique prefix of them.
 
-The output says "model" for a variant's fingerprint. A chunk has one receipt for each of its objects, and `Collected`
-is an item that the catalog has removed.
+The output says "model" for a variant's fingerprint.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """Check the catalog's chunk records against each other and against the objects in the bucket, for `segue cache verify`.
 
-A chunk's record names its parent, and has one receipt for each of its objects, with the object's key and size. The key
-contains the hash of the object's bytes, so downloading an object is enough to verify it.
-
-This module changes nothing. With `--repair`, the command then sends the keys of the corrupt objects to the catalog,
-which deletes them and removes every chunk that lacks an object or its parent.
+An object's key contains the hash of its bytes, so downloading an object is enough to verify it. This module changes
+nothing, and leaves `--repair` to the catalog.
 """
 
 from __future__ import annotations

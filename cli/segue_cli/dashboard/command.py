@@ -1,7 +1,6 @@
 """The `segue dashboard` command, which checks its options and runs the web server in `server` until Ctrl-C.
 
-`options.connected` adds the options for the addresses and credentials of the router, the HTTP API and the catalog. It
-passes their values to the command as `cluster`. The page needs the router, and shows less without the other two.
+The page needs the router, and shows less without the HTTP API or the catalog.
 """
 
 from __future__ import annotations

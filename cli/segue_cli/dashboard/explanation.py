@@ -1,14 +1,6 @@
 """Explain in a few sentences why a request went to its worker, for the dashboard's "Routing decision" panel.
 
-A decision record lists the candidates, best first (`ranked`), and the attempts. An attempt's `choice` is an index into
-`ranked`. The record does not name the rule that decided, so this module infers it. docs/routing.md has the rules.
-
-It goes by these fields:
-
-- A candidate's score is `ttft_ms + decode_ms + interference_ms + copy_ms`. The lowest score wins.
-- `pruned` counts the workers that were not ranked, by reason. The reason `not-preferred` means that the router
-  considered only the worker that had just computed the same input.
-- `avoid` names the workers that were ranked last, whatever their scores.
+A decision record does not name the rule that decided, so this module infers it. docs/routing.md has the rules.
 """
 
 from __future__ import annotations
@@ -52,6 +44,7 @@ def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) 
     worker = chosen.worker
 
     # First come the cases in which the router compared no workers.
+    # This reason means that the router considered only the worker that had just computed the same input.
     if any(pruned.reason == "not-preferred" for pruned in record.pruned):
         return f"{worker} had just computed this input, so it got the first offer."
     if not has_prediction(chosen):

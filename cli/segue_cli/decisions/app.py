@@ -1,8 +1,6 @@
 """The commands `segue decisions list` and `show`, which read decision records from the catalog.
 
 A router writes one record for each plan, so a request that was resumed or planned again has several records.
-`options.connected` adds the options that choose a cluster, and supplies the parameter `cluster`. `connection.run`
-calls a function with `stub`, the catalog's gRPC client.
 """
 
 from __future__ import annotations

@@ -1,12 +1,6 @@
 """Convert between decision records and the text of `segue decisions`: filter values, enum names and JSON.
 
-A decision record describes one plan. protos/segue/v1/decisions.proto explains all its fields. The less obvious are:
-
-    ranked           The candidates, best first. An attempt's `choice` is an index into this list.
-    pruned           The number of workers and candidates that were not ranked, by reason.
-    resumed_at       The number of generated tokens that were delivered before this plan.
-    facts_revision   The etcd revision of the chunk lookup, or 0 if the router used only its cached catalog entries.
-    avoid            The workers that were ranked last, whatever their scores.
+protos/segue/v1/decisions.proto explains a record's fields.
 """
 
 from __future__ import annotations

@@ -1,11 +1,4 @@
-"""Text output of `segue decisions`. Tables fit 80 columns; long names wrap and are never cut. `--json` has more fields.
-
-A decision record lists the candidates, best first (`ranked`), and the attempts. An attempt's `choice` is an index into
-`ranked`. A resumed stream's input is its prompt plus the `resumed_at` tokens that it had already generated.
-
-`pruned` counts the workers and candidates that were not ranked. `avoid` names the workers that were ranked last,
-whatever their scores. `facts_revision` is the etcd revision of the router's chunk lookup.
-"""
+"""Text output of `segue decisions`. Tables fit 80 columns; long names wrap and are never cut."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """A streaming client of the HTTP API that records latencies and how each request was served.
 
-The demo, the end-to-end tests and the benchmarks use it. `ApiClient` sends the requests. It returns an `Answer` for an
-ordinary request, and a `BackgroundStream` for a background response, which survives a broken connection.
+The demo, the end-to-end tests and the benchmarks use it.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 Echo workers speak the real protocol and keep a real prefix cache index, but only pretend to compute. They have no KV
 cache tensors, so this script cannot show checkpoints or restores.
-
-`api` sends the requests, and `admin` inspects the cluster. `report` collects the requests as turns, and records checks
-without stopping at a failed one. An answer's `served` is the server's account of its workers and tokens.
 """
 
 from __future__ import annotations

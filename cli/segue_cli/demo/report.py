@@ -1,11 +1,4 @@
-"""Collect the demo's requests and checks, and present them as a JSON document and a chart.
-
-The scenarios of `segue demo` fill in a `Report` as they run, and `command` saves it at the end. `tables`
-prints it.
-
-An `Answer` has a response's text, and the latencies that the client measured. Its `served` is the server's account: the
-workers, the token counts, and the tier of the cached prefix, which is `none` after a full prefill.
-"""
+"""Collect the demo's requests and checks, and present them as a JSON document and a chart."""
 
 from __future__ import annotations
 

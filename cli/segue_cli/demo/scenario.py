@@ -10,9 +10,6 @@
 7. Every generated token is compared with transformers.
 
 The checks concern where each turn's KV cache came from, and how many tokens it computed. Times are only reported.
-
-Each request becomes a `Turn` of the report. Its `served` is the server's account of the worker, tiers and token counts.
-`answer.processed` is the prompt and the output without the last token: the tokens that have KV cache.
 """
 
 from __future__ import annotations

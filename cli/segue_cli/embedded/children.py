@@ -1,8 +1,5 @@
 """Supervise child processes: forward their output, probe their readiness, restart them, and never orphan them.
 
-Every process of a local cluster runs through this module. A `ChildSpec` describes a program, a `Child` runs and
-restarts it, and a `Supervisor` owns all the children.
-
 Each child leads its own session and process group. A terminal's Ctrl-C therefore reaches only the supervisor, which
 stops the children in order, and a signal sent to a child also reaches its descendants.
 

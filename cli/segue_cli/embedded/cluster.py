@@ -3,11 +3,8 @@
 These are the same programs as in a Kubernetes deployment. Only the HTTP API can listen beyond loopback. Ports and GPUs
 are chosen once per run, so a restarted process keeps its port and its GPUs.
 
-`segue up`, the demo and the end-to-end tests call `run_cluster` with a `ClusterSpec`. `Cluster.start` shows the order
-of the steps. A `children.Supervisor` runs each process as a `Child`, and restarts it after a crash.
-
-A model's source is what the user gave: a Hugging Face id, an S3 URL, a folder or `tiny`. Its served name is what
-clients put into their requests. A `target` is a gRPC address of the form HOST:PORT.
+`Cluster.start` shows the order of the steps. A model's source is what the user gave: a Hugging Face id, an S3 URL, a
+folder or `tiny`.
 
 The services inherit the user's `SEGUE_*` variables, but a setting that this module passes overrides its variable. So
 where a value is meant only as a default, this module reads the user's variable itself, and prefers that.

@@ -1,7 +1,5 @@
 """Declare `segue up` and `segue demo`, and check their options before anything is downloaded or started.
 
-Both commands turn their options into a `cluster.ClusterSpec`, which `segue_cli.up` or `segue_cli.demo.command` runs.
-
 `segue --help` imports this module, and must work without the packages of Segue's extra `embedded`. Modules that need
 those packages are therefore imported inside the functions.
 """
@@ -63,7 +61,8 @@ VllmPython = Annotated[
     str | None, typer.Option(metavar="FILE", help="The Python interpreter of the environment that has vLLM.")
 ]
 VllmArgs = Annotated[
-    str | None, typer.Option(metavar="TEXT", help="Engine arguments for vLLM, such as '--tensor-parallel-size 2'.")
+    str | None,
+    typer.Option(metavar="TEXT", help="Further engine arguments for vLLM, such as '--tensor-parallel-size 2'."),
 ]
 
 

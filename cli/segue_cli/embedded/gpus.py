@@ -1,8 +1,8 @@
 """Find the GPUs that the workers can use, before the local cluster downloads a model or starts a process.
 
-`segue up` and `segue demo` call `find_gpus`, which runs a short script in the engine's Python environment. Only that
-environment's PyTorch can tell whether its build suits the driver. CUDA then also interprets CUDA_VISIBLE_DEVICES, with
-its UUIDs and MIG instances, and numbers the GPUs as it will for the workers.
+`find_gpus` runs a short script in the engine's Python environment, because only that environment's PyTorch can tell
+whether its build suits the driver. CUDA then also interprets CUDA_VISIBLE_DEVICES, with its UUIDs and MIG instances,
+and numbers the GPUs as it will for the workers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Check what a GPU needs besides Python packages: a recent driver and card and, for vLLM, a C compiler.
 
 `make up` runs these checks through `cli/create_venv.py` before anything is installed, so this module uses only the
-standard library. `gpus` runs some of them again for `segue up`. "The pinned packages" are the builds of PyTorch and
-vLLM that `make` installs.
+standard library. "The pinned packages" are the builds of PyTorch and vLLM that `make` installs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Describe how to run one of Segue's four services as a child process of the local cluster.
 
-`cluster` calls `service_spec` for each process, and gives the result to its supervisor. A setting reaches the service
-as a variable: the router's `catalog`, for example, becomes SEGUE_ROUTER_CATALOG.
+A setting reaches the service as a variable: the router's `catalog`, for example, becomes SEGUE_ROUTER_CATALOG.
 """
 
 from __future__ import annotations

@@ -1,12 +1,6 @@
 """The `segue keys` commands, which edit the keys file that the ingresses read. They call no service.
 
-The file maps the digest of each API key to its tenant, and holds the tenants' limits. A key's id is the first digits of
-its digest. `cluster.keys()` returns the file's `editor.KeyStore`, on this machine or in a Kubernetes Secret. A command
-passes a function to its `edit`, and that function changes a `Draft` of the content: `draft.keys` has the tenant of each
-digest, and `draft.limits` the limits of each tenant.
-
-`options.connected` adds the options that choose the file, and supplies `cluster`. A store's `setup_note` tells the user
-how to put a new file to use, and its `delay_note` when a change takes effect. Either may be empty.
+The file is on this machine or in a Kubernetes Secret. A key's id is the first digits of its digest.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Edit a keys file safely, while ingresses read it and other `segue keys` commands edit it too.
 
-The keys file is the TOML or JSON file that gives the tenant of each API key, and the tenants' limits. An edit locks the
-file's folder, applies the change to a `Draft`, validates the result, and replaces the file atomically.
+An edit locks the file's folder, applies the change to a `Draft`, validates the result, and replaces the file
+atomically.
 """
 
 from __future__ import annotations

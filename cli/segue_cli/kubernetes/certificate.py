@@ -1,8 +1,4 @@
-"""Read the client certificate for mutual TLS from a Kubernetes Secret, and follow its renewals.
-
-Routers and the catalog accept only clients with a certificate from the cluster's CA. With `--namespace`, a command gets
-one from `fetch_certificate`, and runs `Certificate.follow_renewals` in the background.
-"""
+"""Read the client certificate for mutual TLS from a Kubernetes Secret, and follow its renewals."""
 
 from __future__ import annotations
 

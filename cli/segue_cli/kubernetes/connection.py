@@ -1,11 +1,7 @@
 """Connect a command to a cluster in Kubernetes, for the option `--namespace`.
 
-`KubernetesConnection` gives a command the same addresses and credentials as its base class `Connection`. An address is
-a loopback port that a `forward.Forward` relays to one of the service's pods. The credentials come from the Secrets of
-Segue's chart. This works whether the chart was installed through Helm or through its rendered manifests.
-
-`API_KEY` and `TENANT` are the names of two Secrets, and `API_KEY_FILE` and `TENANT_FILE` are the entries within them.
-A Job of the chart creates these Secrets during the installation.
+An address is a loopback port that a `Forward` relays to one of the service's pods. The credentials come from the
+Secrets of Segue's chart, whether it was installed through Helm or through its rendered manifests.
 
 The commands block, so the forwards run on an event loop in a background thread.
 """

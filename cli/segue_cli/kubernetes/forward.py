@@ -5,9 +5,9 @@ loss of its pod only by failing the next connection. A `Forward` therefore liste
 
     command -> Forward.address -> kubectl port-forward -> pod
 
-A command has one `Forward` for each service that it needs. The `Forward` chooses the pod and watches it. As soon as
-that pod is terminating or unready, new connections go through a new kubectl process to another pod. The previous
-process is retired, but stays until its connections have ended, so a running stream can finish.
+The `Forward` chooses the pod and watches it. As soon as that pod is terminating or unready, new connections go through
+a new kubectl process to another pod. The previous process is retired, but stays until its connections have ended, so a
+running stream can finish.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Read and edit the API keys of a cluster in Kubernetes, for `segue keys --namespace`.
-
-The keys file gives the tenant of each API key. In Kubernetes, it is the entry `KEYS_FILE` of the Secret named `KEYS`.
-`segue_cli.keys.editor` defines the `KeyStore` interface, and applies a change to the file's text.
-"""
+"""Read and edit the API keys of a cluster in Kubernetes, for `segue keys --namespace`."""
 
 from __future__ import annotations
 

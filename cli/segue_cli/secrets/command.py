@@ -1,7 +1,6 @@
 """The `segue secrets` command, for operators who keep a cluster's secrets outside the cluster.
 
-It generates whatever is missing in a local folder (`folder`), and then uploads the Secrets (`cluster`) or prints them.
-An upload reports an outcome for each Secret, of which `renewed` and `replaced` mean that an existing value has changed.
+It generates whatever is missing in a local folder, and then uploads the Secrets or prints them.
 """
 
 from __future__ import annotations

@@ -8,9 +8,7 @@ The folder contains:
     operator/, viewer/    client certificates for people
     segue-*/              the other Secrets, with one file per key
 
-`segue.secrets.definitions` lists the Secrets that the chart needs. A `Secret` is a dict of file names and contents.
-For each CA, `AUTHORITIES` there has the certificates `for_pods` and `for_people`. Both map a Secret's name to a
-function that issues its certificate.
+`segue.secrets.definitions` lists the Secrets that the chart needs.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """The `segue top` command, which polls a cluster and redraws the terminal.
 
-It has two views. The default one renders `segue_cli.overview` with `summary`. With `--tunnels`, `tunnels` renders the
-state of the router's tunnel pool.
-
-`options.connected` adds the options that choose a cluster, and supplies `cluster`. `stub` is the router's gRPC client.
+`summary` renders the default view, and `tunnels` the one for `--tunnels`.
 """
 
 from __future__ import annotations

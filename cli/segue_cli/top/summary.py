@@ -1,9 +1,4 @@
-"""Render the default view of `segue top`: queues, cache hits, TTFT and the workers. It fits 80 columns.
-
-`segue_cli.overview` supplies the data: a `Fleet` from one router, and the `Traffic` of the latest requests. A part
-that could not be read is None, and its error is shown in its place. `Traffic.tokens` counts the prompt tokens by the
-tier that supplied their KV cache, or as `computed`. Its statistics are None until a request has had a token.
-"""
+"""Render the default view of `segue top`: queues, cache hits, TTFT and the workers. It fits 80 columns."""
 
 from __future__ import annotations
 

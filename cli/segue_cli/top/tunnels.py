@@ -1,18 +1,7 @@
 """Render the state of a router's tunnel pool for `segue top --tunnels`.
 
 From top to bottom, the screen shows the pool's readiness, any generation that is being prepared, a table of endpoints,
-a table of tunnels (writers) and the traffic counters. protos/segue/v1/pool.proto explains each field of the `GetPool`
-response, and the glossary's section "Tunnels" has the terms. These fields need a word more:
-
-    map.committed_hash   The endpoint map of the active generation. A commit is the step that makes a generation active.
-    held                 The offers that are waiting for a tunnel to their worker.
-    missing_cells        The cells that have fewer than their minimum number of tunnels.
-    missing              The pairs of a cell and a family that have no tunnel that accepts routes.
-    missing_at_commit    Such pairs that the last commit already left uncovered.
-    endpoint.listed      Whether the endpoint is in the endpoint map.
-    endpoint.drained     Whether an operator has taken the endpoint out of use.
-    writer.replacement   `open`, unless the writer is being replaced.
-    writer.fallback      Whether a draining writer still accepts routes, as a stale fallback.
+a table of tunnels (writers) and the traffic counters. protos/segue/v1/pool.proto explains each field.
 """
 
 from __future__ import annotations
