@@ -10,9 +10,10 @@ from pathlib import Path
 
 import httpx2
 
-from segue_cli.embedded.children import Child, ChildSpec, Sink, Supervisor
+from segue_cli.embedded.children import Child, Sink, Supervisor
 from segue_cli.embedded.ports import free_ports
 from tests.support.paths import REPO_ROOT
+from tests.support.stock_server import server_spec
 
 _ENVIRONMENT = REPO_ROOT / ".venvs/sglang"
 SGLANG_INSTALLED = (_ENVIRONMENT / ".installed").exists()
@@ -71,20 +72,8 @@ async def sglang_servers(
 
     def spawn(port: int) -> SglangServer:
         url = f"http://127.0.0.1:{port}"
-
-        async def is_ready() -> bool:
-            async with httpx2.AsyncClient() as http:
-                return (await http.get(f"{url}/ready")).is_success
-
-        spec = ChildSpec(
-            name=f"sglang-{port}",
-            argv=(*command, f"--port={port}", f"--dp-size={ranks}", *_ARGUMENTS, *arguments),
-            env=_variables(ranks),
-            probe=is_ready,
-            probe_interval_s=1.0,
-            ready_timeout_s=800.0,
-            restart=False,
-        )
+        argv = (*command, f"--port={port}", f"--dp-size={ranks}", *_ARGUMENTS, *arguments)
+        spec = server_spec(f"sglang-{port}", argv, _variables(ranks), ready_url=f"{url}/ready")
         return SglangServer(url, supervisor.spawn(spec), supervisor)
 
     async with Supervisor(sink) as supervisor:

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import httpx2
 
-from segue_cli.embedded.children import Child, ChildSpec, Sink, Supervisor
+from segue_cli.embedded.children import Child, Sink, Supervisor
 from segue_cli.embedded.ports import free_ports
 from tests.support.engines import DEVICE, VLLM_BLOCK_SIZE, VllmBuild, plain_vllm_environment
+from tests.support.stock_server import server_spec
 
 _SHARED_MEMORY = "/dev/shm"
 _ARGUMENTS = (
@@ -89,20 +90,8 @@ async def vllm_servers(
 
     def spawn(port: int) -> VllmServer:
         url = f"http://127.0.0.1:{port}"
-
-        async def is_ready() -> bool:
-            async with httpx2.AsyncClient() as http:
-                return (await http.get(f"{url}/health")).is_success
-
-        spec = ChildSpec(
-            name=f"vllm-{port}",
-            argv=tuple(build.serve_command(model, f"--port={port}", *_ARGUMENTS, *arguments)),
-            env=plain_vllm_environment(),
-            probe=is_ready,
-            probe_interval_s=1.0,
-            ready_timeout_s=800.0,
-            restart=False,
-        )
+        argv = build.serve_command(model, f"--port={port}", *_ARGUMENTS, *arguments)
+        spec = server_spec(f"vllm-{port}", argv, plain_vllm_environment(), ready_url=f"{url}/health")
         return VllmServer(url, supervisor.spawn(spec), supervisor, cleanup)
 
     with ExitStack() as cleanup:
