@@ -54,7 +54,8 @@ Json = dict[str, Any]
 _MAX_BIAS = 100.0  # vLLM's API clamps to this, and JSON has no infinity.
 # The server adds its model's EOS tokens to a request's stop tokens, even with `ignore_eos`. Its API does not list them.
 _MAX_SERVER_EOS_TOKENS = 32
-# Behind the Rust front end, too many stop tokens end the engine even without `min_tokens`.
+# More than `MAX_STOP_TOKENS` in all end vLLM's engine: behind the Python front end only with `min_tokens`, but behind
+# the Rust one always. The worker does not tell the two apart, so this one limit applies to every request and server.
 _MAX_STOP_TOKENS = MAX_STOP_TOKENS - _MAX_SERVER_EOS_TOKENS
 # An event's finish reason is null until the request ends.
 _FINISH_REASONS = {None: FinishReason.UNSPECIFIED, "stop": FinishReason.STOP, "length": FinishReason.LENGTH}

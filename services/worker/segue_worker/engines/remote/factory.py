@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 from tokenizers import Tokenizer
 
@@ -50,6 +51,14 @@ _DEFAULT_LANES = 256
 _DEFAULT_STEP_TOKENS = 8_192
 
 
+class _ModelFiles(NamedTuple):
+    """What the worker reads from the model's folder."""
+
+    tokenizer: Tokenizer
+    config_json: bytes
+    vocab: int
+
+
 async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
     """Wait for the server, fetch the model's tokenizer and configuration, and build an engine that is not yet started.
 
@@ -66,14 +75,20 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
 
     try:
         folder = await fetch_weights(await fetch_metadata(settings))  # For this engine, no weight files are listed.
-        tokenizer, vocab = await asyncio.to_thread(_read_model, settings, folder)
+        files = await asyncio.to_thread(_read_model, settings, folder)
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error
 
-    prober = Prober(client, served.name, tokenizer, vocab, settings.effective_engine_timeout_s)
+    prober = Prober(client, served.name, files.tokenizer, files.vocab, settings.effective_engine_timeout_s)
     capabilities = await prober.probe()
-    adapters = _choose_adapters(served, settings.model_name)
-    info = await asyncio.to_thread(_describe, settings, kind.name, served, adapters, capabilities, folder, vocab)
+
+    # Both dictionaries are keyed by the name that Segue's clients use.
+    served_models = {settings.model_name: served}
+    for adapter in _choose_adapters(served, settings.model_name):
+        served_models[adapter.name] = adapter
+    variant = _variant(kind.name, capabilities.version)
+    catalog_models = {name: _describe_model(settings, model, files, variant) for name, model in served_models.items()}
+    info = _describe_engine(settings, catalog_models, capabilities, folder)
     log.info(
         f"connected to the {kind.name} server",
         url=client.url,
@@ -91,11 +106,10 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
 
     grammar_tokenizer = await asyncio.to_thread(load_grammar_tokenizer, folder, eos=(), override=settings.tokenizer)
     grammar_threads = ThreadPoolExecutor(_GRAMMAR_THREADS, thread_name_prefix="grammar")
-    fingerprints = [model.fingerprint for model in info.models.values()]
     server = Server(
         client=client,
-        models=dict(zip(fingerprints, [served, *adapters], strict=True)),
-        vocab=vocab,
+        models={catalog_models[name].fingerprint: model for name, model in served_models.items()},
+        vocab=files.vocab,
         capabilities=capabilities,
         grammar_tokenizer=grammar_tokenizer,
         grammar_threads=grammar_threads,
@@ -103,14 +117,14 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
     return RemoteEngine(info, server, settings.effective_engine_timeout_s)
 
 
-def _read_model(settings: WorkerSettings, folder: Path) -> tuple[Tokenizer, int]:
-    """Return the model's tokenizer and the size of its vocabulary."""
+def _read_model(settings: WorkerSettings, folder: Path) -> _ModelFiles:
     try:
         tokenizer = Tokenizer.from_file(str(settings.tokenizer or folder / TOKENIZER))
-        config = json.loads((folder / "config.json").read_bytes())
+        config_json = (folder / "config.json").read_bytes()
+        config = json.loads(config_json)
         text_config = config.get("text_config") or {}  # A multimodal model nests its text part.
         vocab = text_config.get("vocab_size") or config.get("vocab_size")
-        return tokenizer, int(vocab or tokenizer.get_vocab_size())
+        return _ModelFiles(tokenizer, config_json, vocab=int(vocab or tokenizer.get_vocab_size()))
     except Exception as error:  # The tokenizers library raises bare Exception.
         raise ModelFilesError(
             f"the tokenizer or config.json in {folder} is unusable ({error})", "Give the files of the server's model"
@@ -132,23 +146,10 @@ def _choose_adapters(base: ServedModel, served_name: str) -> list[ServedModel]:
     return chosen
 
 
-def _describe(
-    settings: WorkerSettings,
-    server_name: str,
-    served: ServedModel,
-    adapters: Sequence[ServedModel],
-    capabilities: Capabilities,
-    folder: Path,
-    vocab: int,
-) -> EngineInfo:
-    """Describe the engine.
-
-    The worker cannot read the weights, so it hashes the served name and config.json instead, and for an adapter also
-    its name and path.
-    """
-    base_weights = ("remote", settings.model_name, (folder / "config.json").read_bytes())
-    version = re.sub(r"[^a-z0-9]", "_", capabilities.version.lower()) or "unknown"
-    variant = NumericVariant(
+def _variant(server_name: str, server_version: str) -> NumericVariant:
+    """Describe the numerics, of which the server's API reveals only its name and version."""
+    version = re.sub(r"[^a-z0-9]", "_", server_version.lower()) or "unknown"
+    return NumericVariant(
         device=REMOTE_DEVICE,
         dtype="unknown",
         quant="unknown",
@@ -157,19 +158,30 @@ def _describe(
         revision=1,
     )
 
-    def describe_model(model: ServedModel) -> Model:
-        adapter_weights = (model.name, model.adapter_path) if model.adapter_path else ()
-        weights_hash = derive("weights", *base_weights, *adapter_weights).hex()
-        return Model(
-            fingerprint=fingerprint(weights_hash, {"vocab_size": vocab}, LAYOUT, variant),
-            groups=catalog_groups(LAYOUT),
-            chunk_tokens=LAYOUT.chunking.chunk_tokens,
-            weights_hash=weights_hash,
-            variant=variant.text,
-            max_context=min(settings.max_context or model.max_context, model.max_context),
-            vocab_size=vocab,
-        )
 
+def _describe_model(settings: WorkerSettings, model: ServedModel, files: _ModelFiles, variant: NumericVariant) -> Model:
+    """Describe the base model or an adapter for the catalog.
+
+    The worker cannot read the weights, so it hashes the served name and config.json instead, and for an adapter also
+    its name and path.
+    """
+    adapter_weights = (model.name, model.adapter_path) if model.adapter_path else ()
+    weights_hash = derive("weights", "remote", settings.model_name, files.config_json, *adapter_weights).hex()
+    return Model(
+        fingerprint=fingerprint(weights_hash, {"vocab_size": files.vocab}, LAYOUT, variant),
+        groups=catalog_groups(LAYOUT),
+        chunk_tokens=LAYOUT.chunking.chunk_tokens,
+        weights_hash=weights_hash,
+        variant=variant.text,
+        max_context=min(settings.max_context or model.max_context, model.max_context),
+        vocab_size=files.vocab,
+    )
+
+
+def _describe_engine(
+    settings: WorkerSettings, models: Mapping[str, Model], capabilities: Capabilities, folder: Path
+) -> EngineInfo:
+    """Derive the engine's limits. `models` has the base model and its adapters by their served names."""
     # The settings' own defaults suit the other engines, so only values that the operator has given count.
     given = settings.model_fields_set
     step_tokens = settings.max_num_batched_tokens if "max_num_batched_tokens" in given else _DEFAULT_STEP_TOKENS
@@ -181,7 +193,7 @@ def _describe(
     if not capabilities.draws_by_position:
         non_preemptible_features.append(SamplingFeature.SEED)
     return EngineInfo(
-        model=describe_model(served),
+        model=models[settings.model_name],
         served_model_name=settings.model_name,
         layout=LAYOUT,
         page_size=_PAGE_TOKENS,
@@ -191,5 +203,5 @@ def _describe(
         non_preemptible_features=tuple(non_preemptible_features),
         ranks=capabilities.ranks,
         allows_overtaking=False,
-        adapters={adapter.name: describe_model(adapter) for adapter in adapters},
+        adapters={name: model for name, model in models.items() if name != settings.model_name},
     )
