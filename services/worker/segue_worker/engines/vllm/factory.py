@@ -189,7 +189,7 @@ def _start_message(settings: WorkerSettings, folder: Path) -> protocol.Start:
         model=str(folder),
         arguments=vllm_arguments(settings),
         tokenizer=str(settings.tokenizer or ""),
-        pinned_bytes=int(settings.ram_bytes or default_host_memory_bytes()),  # The RAM tier is page-locked for DMA.
+        page_locked_bytes=int(settings.ram_bytes or default_host_memory_bytes()),  # The whole RAM tier.
         may_run_code=given.is_dir() and not is_download,
     )
 

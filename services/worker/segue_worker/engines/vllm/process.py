@@ -108,7 +108,7 @@ class HostProcess:
     async def share_memory(self, size: int) -> memoryview:
         """Give the shared memory its size, and wait until every rank has mapped it. Call this once, after `start`.
 
-        On a GPU the ranks also page-lock (pin) all of it, which can take minutes and has no deadline.
+        On a GPU the ranks also page-lock all of it, which can take minutes and has no deadline.
 
         Raises:
             StartError: If the memory cannot be mapped.
@@ -121,8 +121,8 @@ class HostProcess:
         except (OSError, OverflowError) as error:
             raise StartError(f"{task} failed ({error})", remedy=remedy) from error
         answer = await self._ask(protocol.MapMemory(), task, remedy)
-        if answer.pin_error:
-            warn_of_unpinned_memory(size, answer.pin_error)
+        if answer.page_lock_error:
+            warn_of_unpinned_memory(size, answer.page_lock_error)
         return self.memory
 
     async def _ask(self, message: object, task: str, remedy: str) -> Any:

@@ -7,7 +7,7 @@ hooks copy nothing. Instead each rank has copy threads (`_RankServer`), and a so
     the host sends    a rank answers
                       its `ModelDescription`, as soon as vLLM has allocated its KV cache
     the memfd         None, after its self-test, which captures and loads a test page
-    `MapMemory`       why CUDA could not pin (page-lock) that memory, or an empty string
+    `MapMemory`       why CUDA could not page-lock that memory, or an empty string
     (number, `Copy`)  (number, an error or an empty string), for each copy
 
 The memfd is the worker's RAM tier. A rank that cannot store its KV cache sends `StartFailed` instead of an answer.
@@ -116,7 +116,7 @@ class _RankServer:
 
             self._host.receive()  # `MapMemory`: the worker has given the memfd its size.
             memory = np.frombuffer(mmap.mmap(memory_fd, 0), np.uint8)
-            self._host.send(copiers[0].pin(memory))
+            self._host.send(copiers[0].page_lock(memory))
 
             for copier in copiers:
                 threading.Thread(target=self._serve_copies, args=(copier, memory), name="kv-copy", daemon=True).start()
@@ -188,7 +188,7 @@ class Ranks:
         return description
 
     def map_memory(self) -> str:
-        """Have the ranks map and pin the memfd at its present size. Return the first refusal to pin it, if any."""
+        """Have the ranks map and page-lock the memfd at its present size. Return the first refusal, if any."""
         for channel in self._channels:
             channel.send(MapMemory())
         return next(filter(None, self._receive_from_all()), "")

@@ -12,9 +12,7 @@ columns. This is a capture on a GPU, of two pages with the extents a, b and c, d
 A load does the reverse. A copy allocates nothing on the device, where vLLM has given nearly all memory to its cache.
 
 A large copy is cut twice. It passes through the device buffer in pieces that fit (`CudaCopier._pieces`). And RAM is
-pinned in regions of 1 GiB, so a piece takes several DMAs if it crosses the border of a region (`_split_for_dma`).
-
-To pin RAM means here to page-lock it for DMA, and `host` has CUDA's meaning, the CPU's side.
+page-locked in regions of 1 GiB, so a piece takes several DMAs if it crosses a region's border (`_split_for_dma`).
 """
 
 from __future__ import annotations
@@ -45,9 +43,9 @@ _MIN_BUFFER_BYTES = 16 << 20  # A buffer must hold one layer's block, and a recu
 _MAX_BUFFER_BYTES = 64 << 20
 _BUFFER_ROWS = 1 << 16  # The most extents in one piece, however short they are. This sizes the tensor of their indices.
 
-# Pinning RAM. The GPU's page tables take an entry of 8 bytes, in device memory, for each 4 KiB that are pinned.
-_PINNED_BYTES_PER_PAGE_TABLE_BYTE = 4096 // 8
-_PINNED_REGION_BYTES = 1 << 30  # The size of one `cudaHostRegister`. Some drivers refuse much larger ones.
+# The GPU's page tables take an entry of 8 bytes, in device memory, for each 4 KiB of RAM that are page-locked.
+_LOCKED_BYTES_PER_PAGE_TABLE_BYTE = 4096 // 8
+_LOCKED_REGION_BYTES = 1 << 30  # The size of one `cudaHostRegister`. Some drivers refuse much larger ones.
 _PAGE_FAULT_THREADS = 8
 
 _TO_DEVICE = 1  # cudaMemcpyHostToDevice
@@ -65,10 +63,10 @@ class DeviceCopier(Protocol):
     def bind_thread(self) -> None:
         """Prepare the calling thread for this copier's copies. The other methods must be called from that thread."""
 
-    def pin(self, memory: Bytes) -> str:
-        """Pin page-aligned RAM for all copiers of this device. Return why that was refused, or an empty string.
+    def page_lock(self, memory: Bytes) -> str:
+        """Page-lock aligned RAM for all copiers of this device. Return why that was refused, or an empty string.
 
-        Copies of unpinned memory are slower, but have the same results and the same order.
+        Copies of pageable memory are slower, but have the same results and the same order.
         """
 
     def gather(self, rows: Tensor, index: Index, ram: Bytes) -> None:
@@ -84,20 +82,20 @@ class DeviceCopier(Protocol):
 # These are allocated before vLLM sizes its cache, when the KV connector that will own them does not exist yet.
 _reserved_copiers: list[DeviceCopier] = []
 # At most one tensor, whose only purpose is to keep vLLM from taking its memory. `take_copiers` frees it for two later
-# uses: the self-test, which verifies copies at startup, and the GPU's page tables for the pinned RAM.
+# uses: the self-test, which verifies copies at startup, and the GPU's page tables for the page-locked RAM.
 _placeholder: list[Tensor] = []
 
 
-def reserve_copiers(device: torch.device, pinned_bytes: int) -> None:
+def reserve_copiers(device: torch.device, page_locked_bytes: int) -> None:
     """Allocate all the device memory that copies need. Call this before vLLM measures what is left for its cache.
 
-    `pinned_bytes` is the size of the host memory that will be pinned after that.
+    `page_locked_bytes` is the size of the RAM that will be page-locked after that.
     """
     if device.type == "cuda":
         buffer_bytes = _choose_buffer_bytes(torch.cuda.get_device_properties(device).total_memory)
         _reserved_copiers[:] = [CudaCopier(device, buffer_bytes) for _ in range(COPY_THREADS)]
         # The self-test needs space for two blocks of one layer, which is less than a buffer.
-        size = max(buffer_bytes, pinned_bytes // _PINNED_BYTES_PER_PAGE_TABLE_BYTE)
+        size = max(buffer_bytes, page_locked_bytes // _LOCKED_BYTES_PER_PAGE_TABLE_BYTE)
         _placeholder[:] = [torch.empty(size, dtype=torch.uint8, device=device)]
     else:
         _reserved_copiers[:] = [CpuCopier() for _ in range(COPY_THREADS)]
@@ -133,7 +131,7 @@ class CpuCopier:
         # replaces `torch.set_num_threads` with a warning.
         torch._C.set_num_threads(1)
 
-    def pin(self, memory: Bytes) -> str:
+    def page_lock(self, memory: Bytes) -> str:
         """Do nothing, so that the memory takes up space only as it fills."""
         return ""
 
@@ -167,21 +165,21 @@ class CudaCopier:
         torch.cuda.synchronize(self._device)  # vLLM's warm-up may still be writing to blocks.
         torch.cuda.set_stream(self._stream)
 
-    def pin(self, memory: Bytes) -> str:
+    def page_lock(self, memory: Bytes) -> str:
         torch.cuda.empty_cache()  # The driver cannot put page tables into memory that PyTorch has kept.
         # Most of the time goes to page faults, which the driver would take one after another. So threads take them
-        # first, while this thread pins each region that they have finished.
+        # first, while this thread locks each region that they have finished.
         executor = ThreadPoolExecutor(_PAGE_FAULT_THREADS)
-        pinned: list[Bytes] = []
+        locked: list[Bytes] = []
         try:
             for region in executor.map(_fault_in, _split_into_regions(memory)):
                 error = _runtime().cudaHostRegister(region.ctypes.data, region.nbytes, 0)
                 if error:
-                    # vLLM pins memory of its own during steps, which would fail if these regions used up the limit.
-                    for earlier in pinned:
+                    # vLLM locks memory of its own during steps, which would fail if these regions used up the limit.
+                    for earlier in locked:
                         _runtime().cudaHostUnregister(earlier.ctypes.data)
-                    return f"CUDA refused after {sum(map(len, pinned)) >> 20} MiB ({_clear_and_describe(error)})"
-                pinned.append(region)
+                    return f"CUDA refused after {sum(map(len, locked)) >> 20} MiB ({_clear_and_describe(error)})"
+                locked.append(region)
         finally:
             executor.shutdown(cancel_futures=True)
         return ""
@@ -240,13 +238,13 @@ class CudaCopier:
 
 
 def _split_into_regions(memory: Bytes) -> list[Bytes]:
-    """Cut contiguous memory at every address that is a multiple of `_PINNED_REGION_BYTES`."""
-    first_border = _PINNED_REGION_BYTES - memory.ctypes.data % _PINNED_REGION_BYTES
-    return np.split(memory, range(first_border, len(memory), _PINNED_REGION_BYTES))
+    """Cut contiguous memory at every address that is a multiple of `_LOCKED_REGION_BYTES`."""
+    first_border = _LOCKED_REGION_BYTES - memory.ctypes.data % _LOCKED_REGION_BYTES
+    return np.split(memory, range(first_border, len(memory), _LOCKED_REGION_BYTES))
 
 
 def _split_for_dma(ram: Bytes) -> list[Bytes]:
-    """Cut `[pages, bytes]` into 2-D arrays for one DMA each, because a DMA must not span two pinned regions.
+    """Cut `[pages, bytes]` into 2-D arrays for one DMA each, because a DMA must not span two page-locked regions.
 
     Nearly always, `ram` lies in one region and stays whole. Otherwise each page is cut at the borders of regions.
     """
@@ -254,7 +252,7 @@ def _split_for_dma(ram: Bytes) -> list[Bytes]:
         ram = ram.reshape(1, -1)  # Contiguous pages are copied as one long line.
     first_address = ram.ctypes.data
     last_address = first_address + (len(ram) - 1) * ram.strides[0] + ram.shape[1] - 1
-    if first_address // _PINNED_REGION_BYTES == last_address // _PINNED_REGION_BYTES:
+    if first_address // _LOCKED_REGION_BYTES == last_address // _LOCKED_REGION_BYTES:
         return [ram]
     return [part[np.newaxis] for page in ram for part in _split_into_regions(page)]
 

@@ -1,27 +1,22 @@
 """Decide whether a model's KV cache can be stored, and describe it for the stored format and the fingerprint.
 
-`internals.cache` fills the `...Facts` classes below from vLLM's objects, so that this module need not import vLLM. The
-host, the process with vLLM's scheduler, calls `check_model` before it loads the weights. Each rank, vLLM's worker for
-one GPU, calls `describe_model` once it has its KV cache.
+The `...Properties` classes are plain copies of vLLM's objects, so that this module need not import vLLM.
 
-vLLM splits the layers into KV cache groups of equal size, so that all can draw on one pool of blocks. Segue joins the
-cache groups that have the same window into one layer group. For five sliding-window layers to each full-attention one:
+vLLM allocates blocks in KV cache groups, and Segue stores pages of layer groups. vLLM gives all cache groups the same
+number of layers, so that they can draw on one pool. Segue joins the cache groups that have the same window again.
+Take a model with 2 full-attention and 10 sliding-window layers, on two GPUs. On each GPU, one layer's block of 16
+tokens has 32 KiB:
 
-    vLLM's cache groups    | full | window | window | window | window | window |
-    Segue's layer groups   | full |                   window                   |
+    vLLM's cache group   |    0     |    1     |    2     |    3     |    4     |    5     |
+    layers               |  2 full  | 2 window | 2 window | 2 window | 2 window | 2 window |
+    a block on one GPU   |  64 KiB  |  64 KiB  |  64 KiB  |  64 KiB  |  64 KiB  |  64 KiB  |
 
-A page has the fewest tokens that make whole blocks in every cache group. In this example, with equal block sizes, a
-page of the window group is five blocks. On a rank, each block of a layer is one or more extents, which are contiguous
-ranges of bytes.
+    Segue's layer group  |   full   |                        window                        |
+    a page of 16 tokens  | 1 block  |                       5 blocks                       |
+    stored for both GPUs | 128 KiB  |                       640 KiB                        |
 
-A stored page has the extents of all ranks, sorted into batches of equal length and replication. A shard is one rank's
-part of a batch, and is stored once even if several ranks hold it. Take 4 ranks, with a batch A in which every rank has
-different bytes, and a batch B whose KV heads are replicated on two ranks each:
-
-    stored page   | A shard 0 | A shard 1 | A shard 2 | A shard 3 | B shard 0 | B shard 1 |
-    on the ranks        0           1           2           3        0 and 1     2 and 3
-
-The stored format knows only the total size of such a page, so its layer group is an `OpaqueGroup`.
+If the cache groups differ in block size, a page has the fewest tokens that make whole blocks in all of them. Bytes that
+are the same on several GPUs, such as MLA's latent, are stored once. `rank` shows the order of the bytes in a page.
 """
 
 from __future__ import annotations
@@ -49,7 +44,7 @@ _PROVENANCE_FIELDS = ("_name_or_path", "name_or_path", "_commit_hash", "transfor
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ModelFacts:
+class ModelProperties:
     """The parts of vLLM's resolved configuration that affect the KV cache.
 
     Attributes:
@@ -63,7 +58,6 @@ class ModelFacts:
         remote_code: Whether Python files in `folder` may be run.
         head_dtype: The dtype in which the LM head computes.
         runner: The model runner, "v1" or "v2".
-        ranks: The tensor-parallel size.
         draft: The draft model, whose layers share the blocks. For multi-token prediction it has the same folder.
     """
 
@@ -84,30 +78,31 @@ class ModelFacts:
     quantization: str | None
     vllm_version: str
     runner: str
-    ranks: int
-    draft: ModelFacts | None = None
+    tensor_parallel_size: int
+    draft: ModelProperties | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LayerFacts:
+class LayerProperties:
     """One layer that has a KV cache of its own.
 
     Attributes:
         backend: vLLM's name of its attention backend.
         format: Whatever else decides the meaning of its bytes, such as dtypes, shapes and strides within a block.
-        extent_sizes: The lengths of the extents (contiguous ranges of bytes) that make up one block on one rank.
+        extent_bytes: The length of each extent (contiguous range of memory) of one block on one rank. Most layers have
+            only one.
         replicas: How many consecutive ranks hold the same bytes.
     """
 
     name: str
     backend: str
     format: Mapping[str, Any]
-    extent_sizes: tuple[int, ...]
+    extent_bytes: tuple[int, ...]
     replicas: int = 1
 
 
 @dataclass(frozen=True, slots=True)
-class CacheGroupFacts:
+class CacheGroupProperties:
     """One of vLLM's cache groups.
 
     Attributes:
@@ -118,45 +113,49 @@ class CacheGroupFacts:
 
     window: int | None
     block_size: int
-    layers: Sequence[LayerFacts]
+    layers: Sequence[LayerProperties]
 
 
-class ExtentBatch(NamedTuple):
-    """The extents of a page that have the same length and replication, so that a rank can copy them in one call.
+class ShardShape(NamedTuple):
+    """The shape of a shard: the part of a page that one rank copies in one call.
+
+    A call can copy only extents of one length, to or from one place in the stored page. So a rank has several shards
+    if its layers differ in `extent_bytes` or `replicas`, and otherwise one.
 
     Attributes:
-        extent_bytes: The length of each.
-        extents: How many there are on one rank.
-        replicas: How many consecutive ranks hold the same bytes.
-        shards: How many ranks hold different bytes. A stored page has one shard after another.
+        stored_shards: How many shards of this shape a stored page has, one for each set of `replicas` ranks.
     """
 
     extent_bytes: int
-    extents: int
+    extent_count: int
     replicas: int
-    shards: int
+    stored_shards: int
 
     @property
     def shard_bytes(self) -> int:
-        return self.extents * self.extent_bytes
+        return self.extent_count * self.extent_bytes
 
 
 class PageContents(NamedTuple):
-    """The parts of a layer group's page.
+    """What one page of a layer group consists of.
 
     Attributes:
-        blocks_per_page: How many blocks of the page are stored, by the index of each of its cache groups. A block that
+        blocks_per_page: On the device, its number of blocks in each cache group, by that group's index. A block that
             lies before the window at the page's end is left out.
-        batches: The extents of these blocks, in the order in which they are stored.
+        shard_shapes: In storage, the shapes of its shards, in order.
     """
 
     blocks_per_page: Mapping[int, int]
-    batches: Sequence[ExtentBatch]
+    shard_shapes: Sequence[ShardShape]
 
     @property
     def shard_bytes(self) -> tuple[int, ...]:
-        """The size of each shard of each batch, in the order in which they are stored."""
-        return tuple(batch.shard_bytes for batch in self.batches for _ in range(batch.shards))
+        """The size of every shard, in the order in which they are stored."""
+        return tuple(shape.shard_bytes for shape in self.shard_shapes for _ in range(shape.stored_shards))
+
+    @property
+    def page_bytes(self) -> int:
+        return sum(self.shard_bytes)
 
 
 def unstorable(feature: str, remedy: str = "choose another model") -> HostStartError:
@@ -164,7 +163,7 @@ def unstorable(feature: str, remedy: str = "choose another model") -> HostStartE
     return HostStartError(f"Segue cannot store the KV cache of a model with {feature}: {remedy}")
 
 
-def check_model(model: ModelFacts) -> None:
+def check_model(model: ModelProperties) -> None:
     """Raise `HostStartError` if the configuration rules out storing the KV cache. This needs no weights."""
     if model.unstorable:
         raise unstorable(" and ".join(model.unstorable))
@@ -199,8 +198,18 @@ def check_model(model: ModelFacts) -> None:
                 )
 
 
-def layer_groups(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> dict[OpaqueGroup, PageContents]:
+def layer_groups(groups: Sequence[CacheGroupProperties], tensor_parallel_size: int) -> dict[OpaqueGroup, PageContents]:
     """Join the cache groups that have the same window. Full attention comes first, and recurrent state last.
+
+    This is the module's example:
+
+    >>> layer = LayerProperties(name="", backend="", format={}, extent_bytes=(32 * 1024,))
+    >>> full = CacheGroupProperties(window=None, block_size=16, layers=[layer, layer])
+    >>> sliding = CacheGroupProperties(window=512, block_size=16, layers=[layer, layer])
+    >>> for group, contents in layer_groups([full] + 5 * [sliding], tensor_parallel_size=2).items():
+    ...     print(group.window, contents.blocks_per_page, contents.page_bytes // 1024, "KiB")
+    None {0: 1} 128 KiB
+    512 {1: 1, 2: 1, 3: 1, 4: 1, 5: 1} 640 KiB
 
     Raises:
         HostStartError: If the model has no attention layers, or recurrent layers but no full attention.
@@ -220,27 +229,33 @@ def layer_groups(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> dict[O
             for index, group in enumerate(groups)
             if group.layers and group.window == window
         }
-        extent_counts: Counter[tuple[int, int]] = Counter()  # By length and replicas.
-        for index, blocks in blocks_per_page.items():
-            for layer in groups[index].layers:
-                for length in layer.extent_sizes:
-                    extent_counts[length, layer.replicas] += blocks
-        batches = [
-            ExtentBatch(extent_bytes=length, extents=count, replicas=replicas, shards=model.ranks // replicas)
-            for (length, replicas), count in extent_counts.items()
-        ]
-        contents = PageContents(blocks_per_page, batches)
-        joined[OpaqueGroup(window, page_tokens, page_bytes=sum(contents.shard_bytes))] = contents
+        contents = PageContents(blocks_per_page, _shard_shapes(groups, blocks_per_page, tensor_parallel_size))
+        joined[OpaqueGroup(window, page_tokens, contents.page_bytes)] = contents
     return joined
 
 
-def describe_model(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> ModelDescription:
+def _shard_shapes(
+    groups: Sequence[CacheGroupProperties], blocks_per_page: Mapping[int, int], tensor_parallel_size: int
+) -> list[ShardShape]:
+    """Count one rank's extents in a page, with one shape for each combination of length and replicas."""
+    extent_counts: Counter[tuple[int, int]] = Counter()
+    for index, blocks in blocks_per_page.items():
+        for layer in groups[index].layers:
+            for extent_bytes in layer.extent_bytes:
+                extent_counts[extent_bytes, layer.replicas] += blocks
+    return [
+        ShardShape(extent_bytes, extent_count, replicas, stored_shards=tensor_parallel_size // replicas)
+        for (extent_bytes, replicas), extent_count in extent_counts.items()
+    ]
+
+
+def describe_model(model: ModelProperties, groups: Sequence[CacheGroupProperties]) -> ModelDescription:
     """Describe a loaded model. The result is the same on every rank, and does not depend on the model's path.
 
     Raises:
         HostStartError: If the cache groups cannot be stored.
     """
-    joined = layer_groups(model, groups)
+    joined = layer_groups(groups, model.tensor_parallel_size)
     hashed_groups = _to_json([_fingerprint_fields(group) for group in groups], model.folder)
     return ModelDescription(
         layout=Layout(tuple(joined)),
@@ -252,14 +267,14 @@ def describe_model(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> Mode
     )
 
 
-def _fingerprint_fields(group: CacheGroupFacts) -> dict[str, Any]:
+def _fingerprint_fields(group: CacheGroupProperties) -> dict[str, Any]:
     """Return a cache group as it is hashed. These keys are frozen, because a change would invalidate every cache."""
     layers = [
         {
             "name": layer.name,
             "backend": layer.backend,
             "format": layer.format,
-            "runs": layer.extent_sizes,  # An extent is a run of contiguous bytes.
+            "runs": layer.extent_bytes,  # An extent is a run of contiguous bytes.
             "replicas": layer.replicas,
         }
         for layer in group.layers
@@ -267,7 +282,7 @@ def _fingerprint_fields(group: CacheGroupFacts) -> dict[str, Any]:
     return {"window": group.window, "block_size": group.block_size, "layers": layers}
 
 
-def _rope_limits(model: ModelFacts) -> list[tuple[str, int]]:
+def _rope_limits(model: ModelProperties) -> list[tuple[str, int]]:
     """Return each type of RoPE scaling that changes all frequencies beyond some length, with that length."""
     limits = []
     for rope in model.ropes:
@@ -278,7 +293,7 @@ def _rope_limits(model: ModelFacts) -> list[tuple[str, int]]:
     return limits
 
 
-def _architecture(model: ModelFacts) -> dict[str, JsonValue]:
+def _architecture(model: ModelProperties) -> dict[str, JsonValue]:
     """Describe the computation. Any field may matter to a family that Segue does not know, so all are included."""
     patterns = ("*quant*config.json", "*.py") if model.remote_code else ("*quant*config.json",)
     files = [file for pattern in patterns for file in model.folder.glob(pattern)]
@@ -297,10 +312,10 @@ def _architecture(model: ModelFacts) -> dict[str, JsonValue]:
     }
 
 
-def _variant(model: ModelFacts, layers: Sequence[LayerFacts]) -> NumericVariant:
+def _variant(model: ModelProperties, layers: Sequence[LayerProperties]) -> NumericVariant:
     """Return a variant such as `cuda.bfloat16.awq.vllm-0_36_0-v2-flash_attn-tp2.bfloat16.2`."""
     backends = sorted({layer.backend for layer in layers})
-    engine = "-".join(("vllm", model.vllm_version, model.runner, *backends, f"tp{model.ranks}"))
+    engine = "-".join(("vllm", model.vllm_version, model.runner, *backends, f"tp{model.tensor_parallel_size}"))
     quantization = _sanitize(model.quantization or "none")
     return NumericVariant(model.device, model.dtype, quantization, _sanitize(engine), model.head_dtype, _REVISION)
 

@@ -116,7 +116,7 @@ class Start:
         model: The model's local directory.
         arguments: Engine arguments as `vllm serve` takes them. A later one overrides an earlier one.
         tokenizer: The path of a file that replaces the model's tokenizer.json, or an empty string.
-        pinned_bytes: About how much shared memory the ranks will page-lock. Mapping it takes some GPU memory.
+        page_locked_bytes: About how much shared memory the ranks will page-lock. Mapping it takes some GPU memory.
         may_run_code: Whether to honour `--trust-remote-code`. That is false for a folder that Segue has downloaded.
         hidden_files: The files in `model` that the fingerprint does not cover, and vLLM must not see.
     """
@@ -124,7 +124,7 @@ class Start:
     model: str
     arguments: tuple[str, ...]
     tokenizer: str = ""
-    pinned_bytes: int = 0
+    page_locked_bytes: int = 0
     may_run_code: bool = False
     hidden_files: tuple[str, ...] = ()
 
@@ -206,9 +206,9 @@ class MapMemory:
 
 @dataclass(frozen=True, slots=True)
 class MemoryMapped:
-    """The answer to `MapMemory`. If a rank could not page-lock it, `pin_error` says why. Its copies still work."""
+    """The answer to `MapMemory`. `page_lock_error` says why a rank could not page-lock it. Copies still work."""
 
-    pin_error: str = ""
+    page_lock_error: str = ""
 
 
 # --- Commands ---

@@ -1,26 +1,25 @@
 """Copy one rank's KV cache between vLLM's blocks and stored objects, as bytes that Segue never interprets.
 
-A rank is vLLM's worker for one GPU. This runs in its copy threads, which `connector` starts.
+This runs in the rank's copy threads, which `connector` starts.
 
-On the device, a page of a layer group takes one or more blocks in each of that group's cache groups (vLLM's KV cache
-groups). One layer's bytes of one block need not be contiguous, and each contiguous range is called an extent. There are
-several if a recurrent layer has several states, if the attention kernel divides a block into smaller "kernel blocks"
-with padding between them, or if the layer's tensor is ordered by head first:
+One layer's bytes of one block need not be contiguous, and each contiguous range is called an extent. There are several
+if a recurrent layer has several states, if the attention kernel divides a block into smaller "kernel blocks" with
+padding between them, or if the layer's tensor is ordered by head first:
 
     a layer's memory   | head 0: block 0 | block 1 | block 2 | head 1: block 0 | block 1 | block 2 |
     block 1                              | extent  |                           | extent  |
 
 Padding is in no extent. It must not be stored, because vLLM's cache groups overlay each other and leave bytes in it.
 
-Every PyTorch call has to win the GIL back from the thread that runs the steps. So one call copies a whole batch: all of
-a layer group's extents that have the same length and replicas, whichever layers they belong to. For that, the whole
-cache is viewed as one tensor with a row at every address (`_AddressSpace`), from which the call selects rows.
+Every PyTorch call has to win the GIL back from the thread that runs the steps. So one call copies a whole shard: all of
+the rank's extents in a page that have the same length and replicas, whichever layers they belong to. For that, the
+whole cache is viewed as one tensor with a row at every address (`_AddressSpace`), from which the call selects rows.
 
-One rank's extents of one batch, concatenated, are a shard. With two ranks and two batches, a stored page is:
+A stored page has the shards of one shape after those of another. Take 4 ranks, with layers A that differ on every rank,
+and layers B whose KV heads are replicated on two ranks each. The first replica captures a shard, and all load it:
 
-    | batch 0, rank 0 | batch 0, rank 1 | batch 1, rank 0 | batch 1, rank 1 |
-
-Consecutive ranks that hold the same bytes are replicas. They have one shard, which the first captures and all load.
+    stored page   | A shard 0 | A shard 1 | A shard 2 | A shard 3 | B shard 0 | B shard 1 |
+    on the ranks        0           1           2           3        0 and 1     2 and 3
 """
 
 from __future__ import annotations
@@ -36,9 +35,9 @@ from torch import Tensor
 
 from segue_worker.engines.vllm.host.device_copy import Bytes, DeviceCopier, Index
 from segue_worker.engines.vllm.host.model import (
-    CacheGroupFacts,
-    ExtentBatch,
-    ModelFacts,
+    CacheGroupProperties,
+    ModelProperties,
+    ShardShape,
     describe_model,
     layer_groups,
 )
@@ -118,25 +117,29 @@ class RankCache:
     """
 
     def __init__(
-        self, model: ModelFacts, groups: Sequence[CacheGroupFacts], views: Mapping[str, Sequence[Tensor]], rank: int
+        self,
+        model: ModelProperties,
+        groups: Sequence[CacheGroupProperties],
+        views: Mapping[str, Sequence[Tensor]],
+        rank: int,
     ) -> None:
         """Take the `by_block` views of each stored layer, by name. Raise `HostStartError` if they cannot be stored."""
         self.description = describe_model(model, groups)
         self._cache_groups = groups
         self._views = views
         self._rank = rank
-        # By layer group name: the blocks that a page takes in each cache group, and the sizes of its batches.
-        self._contents = {group.name: contents for group, contents in layer_groups(model, groups).items()}
+        joined = layer_groups(groups, model.tensor_parallel_size)
+        self._contents = {group.name: contents for group, contents in joined.items()}
         self._device_memory = _AddressSpace([view for of_layer in views.values() for view in of_layer])
         self.step_barrier = StepBarrier(self._device_memory.device)
-        self._batches = {
-            name: [_BatchRows(sizes, self._extents(name, sizes), self._device_memory) for sizes in contents.batches]
+        self._shards = {
+            name: [_Shard(shape, self._extents(name, shape), self._device_memory) for shape in contents.shard_shapes]
             for name, contents in self._contents.items()
         }
 
     def self_test(self, copier: DeviceCopier) -> None:
         """Raise `HostStartError` unless pages survive a capture and a load. No block may be in use yet."""
-        for group in self._batches:
+        for group in self._shards:
             copy_page = partial(self._copy_page, copier, group)
             check_page_copy(group, self._contents[group].blocks_per_page, self._cache_groups, self._views, copy_page)
             copier.wait()
@@ -148,11 +151,11 @@ class RankCache:
         try:
             for group, blocks in copy.blocks.items():
                 ids = self._block_ids(group, blocks)
-                for batch, shard in self._shards(memory, copy.offsets[group], group, page_count=len(ids)).items():
+                for shard, ram in self._locate_shards(memory, copy.offsets[group], group, page_count=len(ids)).items():
                     if copy.to_device:
-                        copier.scatter(batch.rows, batch.row_numbers(ids), shard)
-                    elif self._rank % batch.sizes.replicas == 0:  # The first of the ranks with the same bytes.
-                        copier.gather(batch.rows, batch.row_numbers(ids), shard)
+                        copier.scatter(shard.rows, shard.row_numbers(ids), ram)
+                    elif self._rank % shard.shape.replicas == 0:  # The first of the ranks with the same bytes.
+                        copier.gather(shard.rows, shard.row_numbers(ids), ram)
         finally:
             copier.wait()  # Also after an error, because the blocks and the memory are then reused.
 
@@ -166,16 +169,16 @@ class RankCache:
         if ids.is_cuda:
             torch.cuda.current_stream().synchronize()
 
-    def _extents(self, group: str, batch: ExtentBatch) -> list[_Extent]:
-        """Return the extents of a page that belong to `batch`, in the order in which they are stored."""
+    def _extents(self, group: str, shape: ShardShape) -> list[_Extent]:
+        """Return the extents of this rank's shard of one shape, in the order in which they are stored."""
         blocks_per_page = self._contents[group].blocks_per_page
         cache_group_of_block = [cache_group for cache_group, count in blocks_per_page.items() for _ in range(count)]
         extents = []
         for block_in_page, cache_group in enumerate(cache_group_of_block):
-            layers = [layer for layer in self._cache_groups[cache_group].layers if layer.replicas == batch.replicas]
+            layers = [layer for layer in self._cache_groups[cache_group].layers if layer.replicas == shape.replicas]
             for view in (view for layer in layers for view in self._views[layer.name]):
                 for offset, length in extents_of(view):
-                    if length == batch.extent_bytes:
+                    if length == shape.extent_bytes:
                         extents.append(_Extent(block_in_page, view.data_ptr() + offset, view.stride(0)))
         return extents
 
@@ -190,27 +193,27 @@ class RankCache:
             raise IndexError(f"blocks {blocks} are not all among the cache's {self._device_memory.blocks}")
         return ids
 
-    def _shards(self, memory: Bytes, offset: int, group: str, page_count: int) -> dict[_BatchRows, Bytes]:
-        """Return this rank's shard of each batch as `[pages, bytes]`, for the stored pages at `offset` in `memory`."""
-        end = offset + page_count * sum(self._contents[group].shard_bytes)
+    def _locate_shards(self, memory: Bytes, offset: int, group: str, page_count: int) -> dict[_Shard, Bytes]:
+        """Return each of this rank's shards as `[pages, bytes]`, within the stored pages at `offset` in `memory`."""
+        end = offset + page_count * self._contents[group].page_bytes
         if offset < 0 or end > len(memory):
             raise IndexError(f"bytes {offset} to {end} are not all among the shared memory's {len(memory)}")
         pages = memory[offset:end].reshape(page_count, -1)
-        batch_start = 0  # In bytes from the start of a page.
-        shards = {}
-        for batch in self._batches[group]:
-            size = batch.sizes.shard_bytes
-            shard_start = batch_start + self._rank // batch.sizes.replicas * size
-            shards[batch] = pages[:, shard_start : shard_start + size]
-            batch_start += batch.sizes.shards * size
-        return shards
+        shape_start = 0  # The byte of a page at which the shards of the current shape begin.
+        located = {}
+        for shard in self._shards[group]:
+            size = shard.shape.shard_bytes
+            shard_start = shape_start + self._rank // shard.shape.replicas * size
+            located[shard] = pages[:, shard_start : shard_start + size]
+            shape_start += shard.shape.stored_shards * size
+        return located
 
     def _copy_page(self, copier: DeviceCopier, group: str, source: Blocks, target: Blocks) -> None:
         """Capture one page of a layer group into temporary buffers, and load it from there into other blocks."""
-        shards = {batch: np.zeros((1, batch.sizes.shard_bytes), np.uint8) for batch in self._batches[group]}
+        buffers = {shard: np.zeros((1, shard.shape.shard_bytes), np.uint8) for shard in self._shards[group]}
         for transfer, blocks in ((copier.gather, source), (copier.scatter, target)):
-            for batch, shard in shards.items():
-                transfer(batch.rows, batch.row_numbers(self._block_ids(group, blocks)), shard)
+            for shard, buffer in buffers.items():
+                transfer(shard.rows, shard.row_numbers(self._block_ids(group, blocks)), buffer)
             copier.wait()
 
 
@@ -241,12 +244,12 @@ class _AddressSpace:
         return self._words.unfold(0, length // self.word, 1)
 
 
-class _BatchRows:
-    """Translates block ids into the `rows` of an `_AddressSpace` that are the extents of one batch."""
+class _Shard:
+    """One of this rank's shards. It translates a page's block ids into the `rows` that are the shard's extents."""
 
-    def __init__(self, sizes: ExtentBatch, extents: Sequence[_Extent], memory: _AddressSpace) -> None:
-        self.sizes = sizes
-        self.rows = memory.rows(sizes.extent_bytes)
+    def __init__(self, shape: ShardShape, extents: Sequence[_Extent], memory: _AddressSpace) -> None:
+        self.shape = shape
+        self.rows = memory.rows(shape.extent_bytes)
         self._block_in_page = np.array([extent.block_in_page for extent in extents])
         # These two are in words.
         self._starts = np.array([(extent.address - memory.start) // memory.word for extent in extents], np.int64)

@@ -24,7 +24,7 @@ from itertools import islice
 import torch
 from torch import Tensor
 
-from segue_worker.engines.vllm.host.model import CacheGroupFacts, unstorable
+from segue_worker.engines.vllm.host.model import CacheGroupProperties, unstorable
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
 _FILLER_BYTE = 0x5A
@@ -34,7 +34,7 @@ _FILLER_BYTE = 0x5A
 def check_page_copy(
     group: str,
     blocks_per_page: Mapping[int, int],
-    cache_groups: Sequence[CacheGroupFacts],
+    cache_groups: Sequence[CacheGroupProperties],
     views: Mapping[str, Sequence[Tensor]],
     copy_page: Callable[[Mapping[int, Sequence[int]], Mapping[int, Sequence[int]]], None],
 ) -> None:

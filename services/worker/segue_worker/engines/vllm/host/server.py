@@ -201,9 +201,9 @@ class Server:
                         self._send_update()
 
     def _map_memory(self) -> None:
-        pin_error = self._ranks.map_memory()
+        page_lock_error = self._ranks.map_memory()
         _start_thread(self._finish_copies)
-        self._worker.send(protocol.MemoryMapped(pin_error))
+        self._worker.send(protocol.MemoryMapped(page_lock_error))
 
     def _submit(self, submit: protocol.Submit) -> None:
         """Build vLLM's request outside the lock, because that is slow for a long prompt, and queue it for the steps."""

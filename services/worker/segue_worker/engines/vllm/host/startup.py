@@ -1,15 +1,7 @@
 """Build vLLM's config from the worker's `Start` message, and load the model.
 
-This runs in the host, the worker's child process for vLLM. `process.main` calls `check_start` if the weights have yet
-to be downloaded, and `server.Server` calls `configure_images` and `load_engine`. Each function raises `HostStartError`,
-with a message for the operator, if the arguments or the model rule out a start.
-
-`directory` is always the host's private folder for sockets and temporary files. These fields of `Start` matter here:
-
-    model          the model's local folder
-    arguments      the engine flags, from the worker's settings and the operator's --vllm-args
-    may_run_code   whether --trust-remote-code may take effect, which it must not for a folder that Segue has downloaded
-    pinned_bytes   the size of the RAM tier, which CUDA will page-lock; vLLM must leave GPU memory for its page tables
+Each function raises `HostStartError`, with a message for the operator, if the arguments or the model rule out a start.
+`directory` is always the host's private folder for sockets and temporary files.
 """
 
 from __future__ import annotations
@@ -24,7 +16,7 @@ from typing import Any, NamedTuple
 
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
 from segue_worker.engines.vllm.host.connector import transfer_config
-from segue_worker.engines.vllm.host.internals.cache import check_windows, model_facts
+from segue_worker.engines.vllm.host.internals.cache import check_windows, model_properties
 from segue_worker.engines.vllm.host.internals.config import create_config, disconnect_hub, parse_arguments
 from segue_worker.engines.vllm.host.internals.core import start_engine
 from segue_worker.engines.vllm.host.internals.images import ImageProcessor, TextOnlyError, load_processor
@@ -87,7 +79,7 @@ def configure(start: Start, directory: Path, overrides: Mapping[str, Any] | None
     if target != start.model:
         raise HostStartError(f"this is a draft model: serve {target}, and name it in --speculative-config")
     check_windows(config)
-    check_model(model_facts(config))
+    check_model(model_properties(config))
     return config
 
 
@@ -116,7 +108,7 @@ def configure_images(start: Start, directory: Path) -> EngineSetup:
 def load_engine(setup: EngineSetup, start: Start) -> Any:
     """Load the model, and return vLLM's `EngineCore`. An error that images may have caused says how to disable them."""
     try:
-        return start_engine(setup.config, start.pinned_bytes)
+        return start_engine(setup.config, start.page_locked_bytes)
     except Exception as error:
         if not setup.processor or isinstance(error, HostStartError):
             raise

@@ -117,7 +117,7 @@ class Cache:
 
     def start(self, ranks: int = 1, draft_tokens: int = 0) -> RankCache:
         self.groups, self.views = read_cache(self.config, self.registered, self.modules, ranks, draft_tokens)
-        self.model = replace(MODEL, ranks=ranks)
+        self.model = replace(MODEL, tensor_parallel_size=ranks)
         cache = RankCache(self.model, self.groups, self.views, 0)
         cache.self_test(CpuCopier())
         return cache
@@ -129,7 +129,9 @@ class CacheTest(unittest.TestCase):
         rank = cache.start(**options)
         assert [group.page_bytes for group in rank.description.layout.groups] == page_bytes, rank.description.layout
         for name, contents in zip(
-            rank.description.cache_groups, layer_groups(cache.model, cache.groups).values(), strict=True
+            rank.description.cache_groups,
+            layer_groups(cache.groups, cache.model.tensor_parallel_size).values(),
+            strict=True,
         ):
             blocks = {}
             cache.memory.fill_(STALE)
@@ -138,7 +140,7 @@ class CacheTest(unittest.TestCase):
                 blocks[index] = list(itertools.islice(unused, count))
                 for view in (view for layer in cache.groups[index].layers for view in cache.views[layer.name]):
                     view[blocks[index]] = 7
-            stored = np.zeros(sum(contents.shard_bytes), np.uint8)
+            stored = np.zeros(contents.page_bytes, np.uint8)
             rank.copy(CpuCopier(), stored, Copy(False, {name: 0}, {name: blocks}))
             assert set(np.unique(stored)) <= {0, 7} and stored.sum() == 7 * int((cache.memory == 7).sum())
 

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from segue_worker.engines.vllm.host.model import ModelFacts
+from segue_worker.engines.vllm.host.model import ModelProperties
 
-MODEL = ModelFacts(
+MODEL = ModelProperties(
     folder=Path("/models/llama"),
     config={"model_type": "llama", "rope_parameters": {"rope_theta": 10_000.0}},
     options={},
@@ -22,5 +22,5 @@ MODEL = ModelFacts(
     quantization=None,
     vllm_version="0.36.0",
     runner="v2",
-    ranks=1,
+    tensor_parallel_size=1,
 )

@@ -19,11 +19,11 @@ from vllm.v1.structured_output import StructuredOutputManager
 from segue.protocol.messages import GenerationRequest
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments, model_overrides
 from segue_worker.engines.vllm.host.connector import transfer_config
-from segue_worker.engines.vllm.host.internals.cache import model_facts
+from segue_worker.engines.vllm.host.internals.cache import model_properties
 from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
 from segue_worker.engines.vllm.host.internals.core import AsyncHostScheduler, Core
 from segue_worker.engines.vllm.host.internals.requests import JobRequest
-from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, check_model, describe_model
+from segue_worker.engines.vllm.host.model import CacheGroupProperties, LayerProperties, check_model, describe_model
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
 SHAPE = {"block_size": 32, "num_kv_heads": 4, "head_size": 64, "dtype": torch.bfloat16}
@@ -38,10 +38,11 @@ def describe(config: dict, *arguments: str, **fields):
         Path(folder, "config.json").write_text(json.dumps(config))
         given, written = parse_arguments(["--skip-tokenizer-init", "--enforce-eager", *arguments])
         check_arguments(given, {}, written)
-        model = model_facts(create_config(given | fields | {"model": folder}))
+        model = model_properties(create_config(given | fields | {"model": folder}))
         check_model(model)
         return describe_model(
-            model, [CacheGroupFacts(None, 32, [LayerFacts(name="a", backend="", format={}, extent_sizes=(8,))])]
+            model,
+            [CacheGroupProperties(None, 32, [LayerProperties(name="a", backend="", format={}, extent_bytes=(8,))])],
         )
 
 
@@ -57,8 +58,8 @@ def core_without_a_model(blocks: int, window: int | None = None) -> Core:
     groups = [specs.KVCacheGroupSpec([str(size)], spec) for size, spec in layers.items()]
     cache = specs.KVCacheConfig(blocks + 1, [], groups)
     scheduler = AsyncHostScheduler(config, cache, StructuredOutputManager(config), block_size=32, hash_block_size=32)
-    facts = [LayerFacts(name="a", backend="", format={}, extent_sizes=(8,))]
-    model = describe_model(model_facts(config), [CacheGroupFacts(size, 32, facts) for size in layers])
+    properties = [LayerProperties(name="a", backend="", format={}, extent_bytes=(8,))]
+    model = describe_model(model_properties(config), [CacheGroupProperties(size, 32, properties) for size in layers])
     core = Core(Mock(scheduler=scheduler, add_request=scheduler.add_request, batch_queue_size=2), model)
     core.observe_steps(threading.Lock(), Mock(), Mock(), Mock(), Mock())
     return core

@@ -12,7 +12,7 @@ import pytest
 from safetensors.numpy import save_file
 
 from segue.continuation.layout import STATE_WINDOW
-from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, check_model, describe_model
+from segue_worker.engines.vllm.host.model import CacheGroupProperties, LayerProperties, check_model, describe_model
 from segue_worker.engines.vllm.host.protocol import HostStartError
 from segue_worker.engines.vllm.identity import identify
 from tests.services.worker.engines.vllm.host.facts import MODEL
@@ -20,9 +20,9 @@ from tests.services.worker.engines.vllm.host.facts import MODEL
 LONG_ROPE = [{"rope_type": "longrope", "original_max_position_embeddings": 4096}]
 
 
-def group(window=None, block_size=16, names=("a",), **changes) -> CacheGroupFacts:
-    facts = {"backend": "FLASH_ATTN", "format": {"dtype": "bfloat16"}, "extent_sizes": (1024,)} | changes
-    return CacheGroupFacts(window, block_size, [LayerFacts(name=name, **facts) for name in names])
+def group(window=None, block_size=16, names=("a",), **changes) -> CacheGroupProperties:
+    properties = {"backend": "FLASH_ATTN", "format": {"dtype": "bfloat16"}, "extent_bytes": (1024,)} | changes
+    return CacheGroupProperties(window, block_size, [LayerProperties(name=name, **properties) for name in names])
 
 
 def write_weights(folder: Path, packed: int = 7, scale: float = 0.5) -> Path:
@@ -37,7 +37,7 @@ def folder(tmp_path: Path) -> Path:
     return write_weights(tmp_path / "model")
 
 
-def fingerprint(folder: Path, *groups: CacheGroupFacts, **changes) -> str:
+def fingerprint(folder: Path, *groups: CacheGroupProperties, **changes) -> str:
     model = replace(MODEL, folder=folder, **changes)
     check_model(model)
     return identify(folder, describe_model(model, groups or [group()])).fingerprint
@@ -88,10 +88,10 @@ def test_a_page_spans_the_blocks_of_all_groups_including_those_that_are_not_stor
 
 
 def test_a_replicated_latent_is_stored_once_and_a_sharded_state_for_each_rank() -> None:
-    groups = [group(window=STATE_WINDOW, block_size=784, extent_sizes=(24, 1000))] * 3 + [
+    groups = [group(window=STATE_WINDOW, block_size=784, extent_bytes=(24, 1000))] * 3 + [
         group(window=None, block_size=784, replicas=8)
     ]
-    assert describe_model(replace(MODEL, ranks=8), groups).shard_bytes == {
+    assert describe_model(replace(MODEL, tensor_parallel_size=8), groups).shard_bytes == {
         "full-raw-p784-b1024": (1024,),
         "state-raw-p784-b24576": (72,) * 8 + (3000,) * 8,
     }
@@ -103,7 +103,7 @@ def test_recurrent_state_needs_full_attention() -> None:
 
 
 def test_the_variant_names_the_version_runner_backend_and_ranks() -> None:
-    variant = describe_model(replace(MODEL, ranks=2, quantization="awq"), [group()]).variant
+    variant = describe_model(replace(MODEL, tensor_parallel_size=2, quantization="awq"), [group()]).variant
     assert variant.text == "cuda.bfloat16.awq.vllm-0_36_0-v2-flash_attn-tp2.bfloat16.2"
 
 
@@ -126,12 +126,12 @@ def test_whatever_changes_the_kv_cache_changes_the_fingerprint(folder: Path, tmp
         fingerprint(folder, group(backend="FLASHINFER")),
         fingerprint(folder, group(format={"dtype": "float16"})),
         fingerprint(folder, group(block_size=32)),
-        fingerprint(folder, group(extent_sizes=(512, 512))),
+        fingerprint(folder, group(extent_bytes=(512, 512))),
         fingerprint(folder, group(names="ab")),
         fingerprint(folder, group(names="ba")),
         fingerprint(folder, group(names="a"), group(names="b")),
-        fingerprint(folder, group(replicas=2), ranks=2),
-        fingerprint(folder, ranks=2),
+        fingerprint(folder, group(replicas=2), tensor_parallel_size=2),
+        fingerprint(folder, tensor_parallel_size=2),
         fingerprint(folder, ropes=LONG_ROPE),
         fingerprint(folder, ropes=LONG_ROPE, in_transformers=True),
         fingerprint(folder, ropes=LONG_ROPE, max_model_len=4097),

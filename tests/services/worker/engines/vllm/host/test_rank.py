@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 from segue_worker.engines.vllm.host import device_copy, rank
 from segue_worker.engines.vllm.host.device_copy import CpuCopier, CudaCopier
-from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts
+from segue_worker.engines.vllm.host.model import CacheGroupProperties, LayerProperties
 from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import HostStartError
 from segue_worker.engines.vllm.host.rank import RankCache, by_block, extents_of
@@ -50,15 +50,15 @@ def allocate(order: str = "LBNHC", kernel_block: int = BLOCK, layers: int = 3, c
 
 
 def rank_cache(layers: list[Layer], index=0, ranks=1, windows=(64, 64, None), sizes=(BLOCK,) * 3) -> RankCache:
-    groups = [CacheGroupFacts(window, size, []) for window, size in zip(windows, sizes, strict=True)]
+    groups = [CacheGroupProperties(window, size, []) for window, size in zip(windows, sizes, strict=True)]
     for name, layer in enumerate(layers):
         extents = tuple(length for view in layer.views for _, length in extents_of(view))
-        facts = LayerFacts(
-            name=str(name), backend="FLASH_ATTN", format={}, extent_sizes=extents, replicas=layer.replicas
+        properties = LayerProperties(
+            name=str(name), backend="FLASH_ATTN", format={}, extent_bytes=extents, replicas=layer.replicas
         )
-        groups[layer.cache_group].layers.append(facts)
+        groups[layer.cache_group].layers.append(properties)
     views = {str(name): layer.views for name, layer in enumerate(layers)}
-    return RankCache(replace(MODEL, ranks=ranks), groups, views, index)
+    return RankCache(replace(MODEL, tensor_parallel_size=ranks), groups, views, index)
 
 
 def memory_of(layers: list[Layer]) -> list[Tensor]:
@@ -95,7 +95,7 @@ def round_trip(ranks: list[list[Layer]], written=WRITTEN, loaded=LOADED, copier=
             for view in layer.views:
                 view[blocks] = torch.randint(1, STALE, view[blocks].shape, generator=random, dtype=torch.uint8)
                 distinct += [] if index % layer.replicas else [view[blocks].flatten()]
-    copier.pin(host)
+    copier.page_lock(host)
     for blocks, to_device in ((written, False), (loaded, True)):
         for cache in caches:
             cache.copy(copier, host, copy_of(cache, blocks, to_device=to_device))
@@ -179,7 +179,7 @@ def test_a_copy_outside_the_shared_memory_is_refused(offset: int) -> None:
         cache.copy(CpuCopier(), host_memory(), copy_of(cache, WRITTEN, to_device=False, offset=offset))
 
 
-def test_a_stored_page_has_its_sections_in_order_and_each_section_its_shards() -> None:
+def test_a_stored_page_is_ordered_by_shard_shape_and_then_by_rank() -> None:
     host = host_memory()
     for index in range(2):
         memory = torch.zeros(BLOCKS, 64, dtype=torch.uint8)
@@ -187,7 +187,7 @@ def test_a_stored_page_has_its_sections_in_order_and_each_section_its_shards() -
             memory[block] = 100 * index + 10 * block + torch.arange(64) // 8
         cache = rank_cache([Layer(2, [packed(at, size, memory)]) for at, size in ((0, 2), (8, 1), (16, 2))], index, 2)
         cache.copy(CpuCopier(), host, copy_of(cache, WRITTEN, to_device=False))
-    # Each row is a page. A byte is 100 * rank + 10 * block + layer, and layers of equal size form a section.
+    # Each row is a page. A byte is 100 * rank + 10 * block + layer, and a rank's layers of equal size form a shard.
     assert host[OFFSET:][:20].reshape(2, 10).tolist() == [
         [30, 30, 32, 32, 130, 130, 132, 132, 31, 131],
         [40, 40, 42, 42, 140, 140, 142, 142, 41, 141],
@@ -282,7 +282,7 @@ def cuda(monkeypatch) -> CudaRuntime:
     runtime = CudaRuntime()
     monkeypatch.setattr(torch.cuda, "Stream", Mock(return_value=runtime.stream))
     monkeypatch.setattr(device_copy, "_runtime", lambda: runtime)
-    monkeypatch.setattr(device_copy, "_PINNED_REGION_BYTES", 1 << 60)
+    monkeypatch.setattr(device_copy, "_LOCKED_REGION_BYTES", 1 << 60)
     return runtime
 
 
@@ -299,7 +299,7 @@ def cuda_copier(buffer_bytes: int = 1 << 20) -> CudaCopier:
         (1024, {}),
         (3500, {}),
         (1 << 20, {"_BUFFER_ROWS": 2}),
-        (1 << 20, {"_PINNED_REGION_BYTES": mmap.PAGESIZE}),
+        (1 << 20, {"_LOCKED_REGION_BYTES": mmap.PAGESIZE}),
     ],
     ids=str,
 )
@@ -325,9 +325,9 @@ def test_a_rank_needs_one_dma_for_each_object(cuda: CudaRuntime, ranks: int, sha
 
 
 def test_after_a_refusal_no_memory_stays_pinned_and_copies_still_work(cuda: CudaRuntime, monkeypatch) -> None:
-    monkeypatch.setattr(device_copy, "_PINNED_REGION_BYTES", 1 << 16)
+    monkeypatch.setattr(device_copy, "_LOCKED_REGION_BYTES", 1 << 16)
     cuda.max_pinned_bytes = 1 << 17
-    assert cuda_copier().pin(host_memory()) == "CUDA refused after 0 MiB (error 2, out of memory)"
+    assert cuda_copier().page_lock(host_memory()) == "CUDA refused after 0 MiB (error 2, out of memory)"
     assert not cuda.pinned and not cuda.last_error
     direct = host_memory()
     unpinned = host_memory()
@@ -371,7 +371,7 @@ def test_a_gpu_keeps_space_for_page_tables_until_the_memory_is_pinned(cuda: Cuda
     monkeypatch.setattr(torch.cuda, "empty_cache", lambda: calls.free(len(device_copy._placeholder), len(cuda.pinned)))
     device_copy.reserve_copiers(torch.device("cuda"), 512 << 30)
     assert calls.allocate.call_args.args == (1 << 30,)
-    device_copy.take_copiers()[0].pin(host_memory())
+    device_copy.take_copiers()[0].page_lock(host_memory())
     calls.free.assert_called_once_with(0, 0)
 
 

@@ -11,7 +11,7 @@ which are vLLM's workers for each GPU. vLLM's objects are typed as `Any`, becaus
 - `runner_patches`: changes to the sampling in each rank's model runner.
 - `images`: the multimodal processor, and the features of a request.
 - `speculation`: draft tokens.
-- `cache`: the model's facts and each rank's KV cache tensors.
+- `cache`: the model's properties and each rank's KV cache tensors.
 - `versions`: every difference between the supported versions.
 - `names`: checks that make a missing name an error at start-up.
 """

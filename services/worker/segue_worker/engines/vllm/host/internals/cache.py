@@ -1,15 +1,8 @@
-"""Fill `ModelFacts`, `CacheGroupFacts` and `LayerFacts` from vLLM's config and tensors.
+"""Fill the `...Properties` classes of `host.model` from vLLM's config and tensors.
 
-These plain records let `host.model` and `host.rank` work without importing vLLM. They are not the catalog's facts.
-
-The host, the process with vLLM's scheduler, calls `model_facts` and `check_windows` before it loads the weights. Each
-rank, vLLM's worker for one GPU, calls `rank_cache` when vLLM registers its KV cache with the connector. The records go
-into the fingerprint, so even the keys of their dictionaries must not change.
-
-An attention kernel may split each of the scheduler's blocks into smaller kernel blocks. `by_block` views a layer's
-tensor as bytes `[blocks, kernel blocks per block, ...]`, so that `view[0]` is one whole block. An extent is a
-contiguous range of bytes in one block. A cache group's window is None for full attention, and `STATE_WINDOW` (one
-token) for recurrent state. `unstorable` and `self_test_failed` build the `HostStartError` that refuses a model.
+The host calls `model_properties` and `check_windows` before it loads the weights. Each rank calls `rank_cache` when
+vLLM registers its KV cache with the connector. The results go into the fingerprint, so even the keys of their
+dictionaries must not change.
 """
 
 from __future__ import annotations
@@ -31,34 +24,40 @@ from vllm.v1.kv_cache_interface import MambaSpec
 
 from segue.continuation.layout import STATE_WINDOW
 from segue_worker.engines.vllm.host.internals import versions
-from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, ModelFacts, check_model, unstorable
+from segue_worker.engines.vllm.host.model import (
+    CacheGroupProperties,
+    LayerProperties,
+    ModelProperties,
+    check_model,
+    unstorable,
+)
 from segue_worker.engines.vllm.host.rank import RankCache, by_block, extents_of
 from segue_worker.engines.vllm.host.selftest import self_test_failed
 
 
-def model_facts(config: Any) -> ModelFacts:
+def model_properties(config: Any) -> ModelProperties:
     """Extract what affects the KV cache from a `VllmConfig`. Building the model may still change it.
 
     A draft model that is given by its Hub id is downloaded, because the fingerprint needs its files.
     """
-    facts = _read_model_config(config, config.model_config, config.load_config, Path(config.model_config.model))
+    model = _read_model_config(config, config.model_config, config.load_config, Path(config.model_config.model))
     speculation = config.speculative_config
     draft = speculation.draft_model_config if speculation else None
     if draft is None or draft is config.model_config:  # Drafting from n-grams leaves attention's blocks as they are.
-        return facts
+        return model
 
     load_config = speculation.draft_load_config or config.load_config
     folder = draft.model
     if not Path(folder).is_dir():
-        check_model(facts)  # A refusal must not wait for the download.
+        check_model(model)  # A refusal must not wait for the download.
         folder = download_weights_from_hf(draft.model, load_config.download_dir, ["*.safetensors"], draft.revision)
-    draft_facts = _read_model_config(config, draft, load_config, Path(folder))
+    draft_model = _read_model_config(config, draft, load_config, Path(folder))
     # These decide which inputs the draft layers' keys and values come from.
     options = {name: getattr(speculation, name) for name in ("method", "num_speculative_tokens", "parallel_drafting")}
-    return replace(facts, draft=replace(draft_facts, options={**draft_facts.options, **options}, unstorable=()))
+    return replace(model, draft=replace(draft_model, options={**draft_model.options, **options}, unstorable=()))
 
 
-def _read_model_config(config: Any, model_config: Any, load_config: Any, folder: Path) -> ModelFacts:
+def _read_model_config(config: Any, model_config: Any, load_config: Any, folder: Path) -> ModelProperties:
     """Describe the main model or the draft model. `config` is the `VllmConfig` that both belong to."""
     text_config = model_config.hf_text_config
     is_bidirectional = config.attention_config.use_non_causal or not getattr(text_config, "is_causal", True)
@@ -73,7 +72,7 @@ def _read_model_config(config: Any, model_config: Any, load_config: Any, folder:
     }
     options = ("architecture", "disable_sliding_window", "model_class_overrides", "quantization_config")
     engine_options = {"batch_invariant": envs.VLLM_BATCH_INVARIANT, "kv_dtype": config.cache_config.cache_dtype}
-    return ModelFacts(
+    return ModelProperties(
         folder=folder,
         config=model_config.hf_config.to_dict(),
         options={name: getattr(model_config, name) for name in options} | engine_options,
@@ -91,7 +90,7 @@ def _read_model_config(config: Any, model_config: Any, load_config: Any, folder:
         quantization=model_config.quantization,
         vllm_version=versions.VERSION,
         runner="v1" if versions.uses_v1_runner(config) else "v2",
-        ranks=config.parallel_config.tensor_parallel_size,
+        tensor_parallel_size=config.parallel_config.tensor_parallel_size,
     )
 
 
@@ -110,17 +109,17 @@ def check_windows(config: Any) -> None:
 
 def rank_cache(config: Any, cache_config: Any, caches: Mapping[str, Any]) -> RankCache:
     """Wrap the tensors that vLLM registers with a rank's connector. Raise `HostStartError` if they cannot be stored."""
-    model = model_facts(config)
+    model = model_properties(config)
     check_model(model)  # Building the model can change the configuration.
     modules = config.compilation_config.static_forward_context
-    contents = read_cache(cache_config, caches, modules, model.ranks, config.num_speculative_tokens)
+    contents = read_cache(cache_config, caches, modules, model.tensor_parallel_size, config.num_speculative_tokens)
     return RankCache(model, contents.groups, contents.views, get_tensor_model_parallel_rank())
 
 
 class CacheContents(NamedTuple):
     """A rank's cache groups, and the `by_block` views of each layer to store, by layer name."""
 
-    groups: list[CacheGroupFacts]
+    groups: list[CacheGroupProperties]
     views: dict[str, list[Tensor]]
 
 
@@ -153,8 +152,8 @@ def read_cache(
                 views[name] = _checked_views(name, modules[name], spec, caches[name], cache_config.num_blocks)
                 if isinstance(spec, MambaSpec):  # Its first tensor is the convolution state.
                     views[name][0] = _without_drafts(views[name][0], modules[name], draft_tokens)
-                layers.append(_layer_facts(name, modules[name], spec, views[name], ranks))
-        groups.append(CacheGroupFacts(window, group.block_size, layers))
+                layers.append(_layer_properties(name, modules[name], spec, views[name], ranks))
+        groups.append(CacheGroupProperties(window, group.block_size, layers))
     return CacheContents(groups, views)
 
 
@@ -224,7 +223,7 @@ def _without_drafts(state: Tensor, module: Any, draft_tokens: int) -> Tensor:
     return state[:, :, :rows] if kernel_widths == {rows + 1} else state
 
 
-def _layer_facts(name: str, module: Any, spec: Any, views: Sequence[Tensor], ranks: int) -> LayerFacts:
+def _layer_properties(name: str, module: Any, spec: Any, views: Sequence[Tensor], ranks: int) -> LayerProperties:
     # `shards` is the number of ranks that hold different bytes. A model's config does not tell for certain which layers
     # replicate their KV heads, so a layer counts as replicated only if its spec says so.
     if not isinstance(spec, MambaSpec):
@@ -235,11 +234,11 @@ def _layer_facts(name: str, module: Any, spec: Any, views: Sequence[Tensor], ran
         shards = ranks
 
     hardware = _hardware(spec, views[0].device)
-    return LayerFacts(
+    return LayerProperties(
         name=name,
         backend=module.get_attn_backend().get_name(),
         format={"spec": spec, "axes": [_axes(view) for view in views], "processor": hardware},
-        extent_sizes=tuple(length for view in views for _, length in extents_of(view)),
+        extent_bytes=tuple(length for view in views for _, length in extents_of(view)),
         replicas=ranks // shards if ranks % shards == 0 else 1,
     )
 

@@ -240,8 +240,8 @@ class AsyncHostScheduler(HostScheduler, AsyncScheduler):  # type: ignore[misc]
     """The scheduler for async scheduling."""
 
 
-def start_engine(config: Any, pinned_bytes: int) -> Any:
-    """Load the model, and return vLLM's `EngineCore`. The ranks will later pin about `pinned_bytes` of RAM."""
+def start_engine(config: Any, page_locked_bytes: int) -> Any:
+    """Load the model, and return vLLM's `EngineCore`. The ranks will later lock about `page_locked_bytes` of RAM."""
     scheduling = config.scheduler_config
     if scheduling.scheduler_cls is not None:
         raise HostStartError(f"this model needs vLLM's scheduler {scheduling.scheduler_cls}: use --engine remote")
@@ -252,7 +252,7 @@ def start_engine(config: Any, pinned_bytes: int) -> Any:
     class ReservingExecutor(Executor.get_class(config)):  # type: ignore[misc]
         def determine_available_memory(self) -> Any:
             # vLLM gives its cache all memory that is free after a profiling run, so allocate the copy buffers first.
-            self.collective_rpc(_reserve_copiers, args=(pinned_bytes,))
+            self.collective_rpc(_reserve_copiers, args=(page_locked_bytes,))
             return super().determine_available_memory()
 
     compute_whole_drafter_windows(ReservingExecutor)
@@ -262,8 +262,8 @@ def start_engine(config: Any, pinned_bytes: int) -> Any:
     return engine
 
 
-def _reserve_copiers(rank: Any, pinned_bytes: int) -> None:
-    reserve_copiers(rank.device, pinned_bytes)
+def _reserve_copiers(rank: Any, page_locked_bytes: int) -> None:
+    reserve_copiers(rank.device, page_locked_bytes)
 
 
 class Core:
