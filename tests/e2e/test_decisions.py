@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from segue.continuation.chain import plan, root
+from segue.continuation.chain import build_chain, root
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import chunks_pb2
@@ -42,7 +42,7 @@ async def test_explain_shows_the_score_terms_and_the_stored_chain(deployment: De
     salt = Tenant(DEFAULT_TENANT, deployment.cluster.tenant_secret).salt
     hashes = [node.hash for node in chain.nodes]
     assert hashes[:2] == [
-        chunk.hash for chunk in plan(root(chain.fingerprint, salt, NATIVE_CHUNKING), answer.processed).chunks
+        chunk.hash for chunk in build_chain(root(chain.fingerprint, salt, NATIVE_CHUNKING), answer.processed).chunks
     ]
     assert max(explained.ranked, key=lambda candidate: candidate.cached_tokens).prefix_hash in hashes
     lookup = chunks_pb2.LookupRequest(fingerprint=chain.fingerprint, tenant_salt=salt, tokens=answer.all_tokens)

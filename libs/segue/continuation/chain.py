@@ -6,10 +6,9 @@
 H is `hashing.derive`. A hash covers the model, the tenant and the entire prefix, so a prefix cache lookup never needs
 to compare prompts. Hashing can resume from any full chunk, given only its hash and the tokens that follow it.
 
-A node of the chain is a full chunk or a tail. A tail covers the first tokens after the last full chunk, and is hashed
-like a chunk. The model's `Chunking` gives the lengths: a chunk has `chunk_tokens`, and a tail has a multiple of
-`tail_tokens`. On the native engine, a chunk has 256 tokens and a tail has 16, 32, ... or 240, so finding the longest
-stored tail takes at most 15 lookups.
+A node of the chain is a full chunk or a tail. Both are hashed alike, and the model's `Chunking` gives their lengths. On
+the native engine, a chunk has 256 tokens and a tail has 16, 32, ... or 240, so finding the longest stored tail takes at
+most 15 lookups.
 
 A prompt of 600 tokens has two full chunks and a tail. Its last 8 tokens are too few to store:
 
@@ -19,7 +18,7 @@ A prompt of 600 tokens has two full chunks and a tail. Its last 8 tokens are too
 
     >>> first_parent = root(fingerprint="ab" * 32, salt="cd" * 32, chunking=NATIVE_CHUNKING)
     >>> prompt = list(range(600))
-    >>> chain = plan(first_parent, prompt)
+    >>> chain = build_chain(first_parent, prompt)
     >>> [(node.start, node.end, node.is_tail) for node in chain.nodes]
     [(0, 256, False), (256, 512, False), (512, 592, True)]
 
@@ -32,7 +31,7 @@ The conversation's next turn extends the prompt, so it finds the same full chunk
 A different token at position 300 changes chunk 1 and every later node, although the tail's own tokens are the same:
 
     >>> prompt[300] = 7
-    >>> edited = plan(first_parent, prompt)
+    >>> edited = build_chain(first_parent, prompt)
     >>> [old.hash == new.hash for old, new in zip(chain.nodes, edited.nodes)]
     [True, False, False]
 
@@ -213,6 +212,6 @@ class Chain:
         return self.chunks if tail is None else (*self.chunks, tail)
 
 
-def plan(root_hash: str, tokens: Tokens, chunking: Chunking = NATIVE_CHUNKING) -> Chain:
-    """Return the chain of a token sequence that starts at position 0. It is unrelated to a router's plan."""
+def build_chain(root_hash: str, tokens: Tokens, chunking: Chunking = NATIVE_CHUNKING) -> Chain:
+    """Return the chain of a token sequence that starts at position 0."""
     return Chain(root_hash, chunking=chunking).extend(tokens)

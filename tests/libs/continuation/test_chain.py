@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from segue.continuation import chain
-from segue.continuation.chain import Chain, chunks_after, common_chunks, node_hash, plan, tails_after
+from segue.continuation.chain import Chain, build_chain, chunks_after, common_chunks, node_hash, tails_after
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.errors import IdentityError
 from tests.libs.continuation import reference
@@ -40,7 +40,7 @@ def shared_prefix(first, second):
 
 @given(token_lists())
 def test_plan_equals_the_reference(tokens):
-    built = plan(ROOT, tokens)
+    built = build_chain(ROOT, tokens)
     chunks, tails = reference.chain(bytes.fromhex(ROOT), tokens)
     assert [node.hash for node in built.chunks] == [item.hex() for item in chunks]
     assert [node.hash for node in built.tails()] == [item.hex() for item in tails]
@@ -52,7 +52,7 @@ def test_plan_equals_the_reference(tokens):
 def test_nodes_are_linked_and_leave_at_most_fifteen_tokens(tokens):
     parent = ROOT
     position = 0
-    nodes = plan(ROOT, tokens).nodes
+    nodes = build_chain(ROOT, tokens).nodes
     for node in nodes:
         assert (node.parent, node.start) == (parent, position)
         assert node.hash == node_hash(parent, tokens[node.start : node.end])
@@ -65,8 +65,8 @@ def test_nodes_are_linked_and_leave_at_most_fifteen_tokens(tokens):
 @given(token_lists(), token_lists())
 def test_two_lists_share_exactly_the_chunks_of_their_common_prefix(first, second):
     common = shared_prefix(first, second) // 256
-    first_nodes = plan(ROOT, first).chunks
-    second_nodes = plan(ROOT, second).chunks
+    first_nodes = build_chain(ROOT, first).chunks
+    second_nodes = build_chain(ROOT, second).chunks
     assert {node.hash for node in first_nodes} & {node.hash for node in second_nodes} == {
         node.hash for node in first_nodes[:common]
     }
@@ -75,8 +75,8 @@ def test_two_lists_share_exactly_the_chunks_of_their_common_prefix(first, second
 
 @given(token_lists(), token_lists())
 def test_different_roots_share_no_nodes(first, second):
-    first_nodes = plan(ROOT, first).nodes
-    second_nodes = plan("5b" * 32, second).nodes
+    first_nodes = build_chain(ROOT, first).nodes
+    second_nodes = build_chain("5b" * 32, second).nodes
     assert not {node.hash for node in first_nodes} & {node.hash for node in second_nodes}
 
 
@@ -86,12 +86,12 @@ def test_extending_in_pieces_equals_planning_at_once(tokens, cuts):
     edges = sorted(min(cut, len(tokens)) for cut in cuts)
     for begin, end in zip([0, *edges], [*edges, len(tokens)], strict=True):
         grown = grown.extend(tokens[begin:end])
-    assert grown == plan(ROOT, tokens)
+    assert grown == build_chain(ROOT, tokens)
 
 
 @given(token_lists(), st.integers(0, 3))
 def test_hashing_resumes_from_a_known_chunk(tokens, known):
-    whole = plan(ROOT, tokens)
+    whole = build_chain(ROOT, tokens)
     known = min(known, len(whole.chunks))
     head, start = (whole.chunks[known - 1].hash, 256 * known) if known else (ROOT, 0)
     rest = tokens[start:]
@@ -102,7 +102,7 @@ def test_hashing_resumes_from_a_known_chunk(tokens, known):
 @given(token_lists())
 def test_tails_after_matches_the_tails_of_shorter_sequences(tokens):
     tails = tails_after(ROOT, tokens)
-    assert tails == tuple(plan(ROOT, tokens[:count]).tail for count in range(16, min(len(tokens), 255) + 1, 16))
+    assert tails == tuple(build_chain(ROOT, tokens[:count]).tail for count in range(16, min(len(tokens), 255) + 1, 16))
     assert len(tails) <= 15
 
 

@@ -34,12 +34,12 @@ def library_vectors(inputs: dict) -> dict:
     model_fingerprint = fingerprint.fingerprint(weights, inputs["arch"], groups, variant)
     salt = tenancy.salt(inputs["tenant"], bytes.fromhex(inputs["secret"]))
     root = chain.root(model_fingerprint, salt, NATIVE_CHUNKING)
-    plan = chain.plan(root, tokens)
+    built = chain.build_chain(root, tokens)
     encoded = {}
     for name, spec in inputs["objects"].items():
         shape = {key: spec[key] for key in ("window", "kv_heads", "head_dim", "dtype")}
         group = layout.LayerGroup(**shape, layers=tuple(spec["layers"]))
-        node = plan.tails()[spec["tokens"] // 16 - 1]
+        node = built.tails()[spec["tokens"] // 16 - 1]
         metadata = ObjectMetadata(
             model_fingerprint, node.parent, node.hash, tenancy.owner(salt), group.name, node.start, node.end
         )
@@ -47,7 +47,7 @@ def library_vectors(inputs: dict) -> dict:
         keys = {layer: reference.tensor_bytes(f"k.{layer}", nbytes) for layer in group.layers}
         values = {layer: reference.tensor_bytes(f"v.{layer}", nbytes) for layer in group.layers}
         item = encode_object(metadata, group, tokens[node.start : node.end], keys, values)
-        header = bytes(item.parts[0])[8:].decode()
+        header = bytes(item.buffers[0])[8:].decode()
         encoded[name] = {
             "size": item.size,
             "header": header,
@@ -62,8 +62,8 @@ def library_vectors(inputs: dict) -> dict:
         "salt": salt,
         "owner": tenancy.owner(salt),
         "root": root,
-        "chunks": [node.hash for node in plan.chunks],
-        "tails": [node.hash for node in plan.tails()],
+        "chunks": [node.hash for node in built.chunks],
+        "tails": [node.hash for node in built.tails()],
         "objects": encoded,
     }
 
@@ -90,7 +90,7 @@ def test_the_library_and_the_reference_give_the_golden_ids_of_opaque_groups(mode
         )
     )
     root = chain.root(IDS["fingerprint"], IDS["salt"], groups.chunking)
-    nodes = chain.plan(root, tokens, groups.chunking).nodes
+    nodes = chain.build_chain(root, tokens, groups.chunking).nodes
     node = nodes[-1]
     encoded = {}
     for group in groups.groups:
@@ -99,7 +99,7 @@ def test_the_library_and_the_reference_give_the_golden_ids_of_opaque_groups(mode
         )
         pages = reference.tensor_bytes(group.name, group.stored_bytes(metadata.tokens))
         item = encode_pages(metadata, group, tokens[node.start : node.end], pages)
-        header = bytes(item.parts[0])[8:].decode()
+        header = bytes(item.buffers[0])[8:].decode()
         encoded[group.name] = {"size": item.size, "header": header, "content_id": item.content_id}
     hashes = [root, *(node.hash for node in nodes)]
     assert {"layout_json": groups.json, "hashes": hashes, "objects": encoded} == expected

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from segue.continuation.chain import plan, root
+from segue.continuation.chain import build_chain, root
 from segue.contracts.v1 import common_pb2, worker_pb2, worker_pb2_grpc
 from segue.protocol.catalog_facts import Chunk, ChunkEntry, Model
 from segue.protocol.messages import (
@@ -73,7 +73,7 @@ def stored_chain(model: Model, tokens: tuple[int, ...], start: int = 0) -> tuple
     """Return the catalog entries that these tokens would have if they were stored, from position `start` on."""
     return tuple(
         ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, tail=chunk.is_tail))
-        for chunk in plan(root(model.fingerprint, SALT, model.chunking), tokens, model.chunking).nodes
+        for chunk in build_chain(root(model.fingerprint, SALT, model.chunking), tokens, model.chunking).nodes
         if chunk.start >= start
     )
 

@@ -63,7 +63,7 @@ def _token_sequence(name: str, count: int) -> tuple[int, ...]:
 @lru_cache(maxsize=8_192)
 def hash_chain(tokens: tuple[int, ...]) -> chain.Chain:
     """Return the chunk hashes of a token sequence."""
-    return chain.plan(CHAIN_ROOT, tokens)
+    return chain.build_chain(CHAIN_ROOT, tokens)
 
 
 def build_request(spec: RequestSpec, delivered: tuple[int, ...], deadline_ms: int) -> GenerationRequest:

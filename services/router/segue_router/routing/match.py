@@ -1,7 +1,6 @@
 """Prefix matching: find where the KV cache of one prompt already exists. This is the planner's first step.
 
-A prompt is hashed into a chain of chunks. Each hash covers all tokens before it, so equal hashes mean equal prefixes.
-`match_prefix` looks the hashes up in three places:
+`match_prefix` looks the prompt's chunk hashes up in three places:
 
 - `Fleet.prefix_index`, for the workers' device pages and running prefills;
 - `Fleet.tier_index`, for the workers' RAM and SSDs;
@@ -34,10 +33,9 @@ the copies. `candidates` decides whether a restore is faster than a prefill.
 >>> match.gpu_tokens("a"), match.gpu_tokens("b"), match.stored_tokens
 (512, 256, 1024)
 
-On vLLM, a layer group with a sliding window or recurrent state is sparse: it is stored only at some chunk boundaries,
-and a restore can end only there. If the example's model had such a group, stored at 768 but not at 1024, then
-`stored_tokens` would be 768. The full length of 1,024 would be kept as `shared_tokens`. The offer passes that on to the
-worker, because the end of a shared prefix is a good boundary at which to store the sparse groups.
+A restore can end only where every sparse layer group is stored. If the example's model had such a group, stored at 768
+but not at 1024, then `stored_tokens` would be 768. The full length of 1,024 would be kept as `shared_tokens`. The offer
+passes that on to the worker, because the end of a shared prefix is a good boundary at which to store the sparse groups.
 """
 
 from __future__ import annotations
@@ -94,7 +92,7 @@ def hash_prompt(model: Model, request: GenerationRequest) -> HashedPrompt:
     """
     chunking = model.chunking
     root = chains.root(model.fingerprint, request.prefix_salt or _NO_TENANT_SALT, chunking)
-    return HashedPrompt(model, chains.plan(root, request.tokens[: request.max_cached_tokens], chunking))
+    return HashedPrompt(model, chains.build_chain(root, request.tokens[: request.max_cached_tokens], chunking))
 
 
 class Prefix(NamedTuple):

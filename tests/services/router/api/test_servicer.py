@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from segue.continuation.chain import plan, root
+from segue.continuation.chain import build_chain, root
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.contracts.v1 import common_pb2, router_pb2
 from segue.protocol.messages import Resident, Tier, TierCost
@@ -130,7 +130,7 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
     async with running(MANUAL, MANUAL) as harness:
         tokens = list(range(600))
         harness.catalog.publish(tokens[:-1])
-        chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), tokens[:-1])
+        chain = build_chain(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), tokens[:-1])
         with_prefix, busy = harness.workers
         with_prefix.resident = (Resident(chain.chunks[0].hash, end=256, tier=Tier.GPU, fingerprint=FINGERPRINT),)
         with_prefix.heartbeat = replace(

@@ -9,7 +9,7 @@ from dataclasses import replace
 import grpc
 import pytest
 
-from segue.continuation.chain import plan, root
+from segue.continuation.chain import build_chain, root
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.tenancy import owner
 from segue.protocol.messages import DeclineReason, ErrorDelivery, OfferReply, Resident, StatusCode, Tier, TierCost
@@ -67,7 +67,7 @@ async def test_offer_lists_the_stored_chunks_to_restore() -> None:
 
 async def test_resident_prefix_skips_the_lookup() -> None:
     async with running(MANUAL) as harness:
-        chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
+        chain = build_chain(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
         harness.worker.resident = (Resident(chain.chunks[-1].hash, end=512, tier=Tier.GPU, fingerprint=FINGERPRINT),)
         harness.worker.send_heartbeat()
         await until(lambda: harness.router.monitor.fleet.prefix_index.count("w0") == 1, "residency")
@@ -77,7 +77,7 @@ async def test_resident_prefix_skips_the_lookup() -> None:
 
 
 async def hold_on_device(harness: Harness, tokens: Sequence[int]) -> None:
-    nodes = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), tokens).nodes
+    nodes = build_chain(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), tokens).nodes
     harness.worker.resident = tuple(Resident(node.hash, node.end, Tier.GPU, FINGERPRINT) for node in nodes)
     await report_tier_costs(harness)
     await until(lambda: harness.router.monitor.fleet.prefix_index.count("w0") == len(nodes), "residency")
@@ -127,7 +127,8 @@ async def test_evicted_conversation_is_not_retried_page_by_page() -> None:
     async with running(MANUAL) as harness:
         harness.catalog.publish(PROMPT[:512])
         pages = [
-            plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:end]).nodes[-1] for end in range(16, 600, 16)
+            build_chain(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:end]).nodes[-1]
+            for end in range(16, 600, 16)
         ]
         harness.worker.resident = tuple(Resident(page.hash, page.end, Tier.GPU, FINGERPRINT) for page in pages)
         await report_tier_costs(harness)
@@ -143,7 +144,7 @@ async def test_evicted_conversation_is_not_retried_page_by_page() -> None:
 
 async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:
     async with running(MANUAL) as harness:
-        chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
+        chain = build_chain(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
         harness.worker.resident = (Resident(chain.chunks[-1].hash, end=512, tier=Tier.GPU, fingerprint=FINGERPRINT),)
         harness.worker.send_heartbeat()
         index = harness.router.monitor.fleet.prefix_index

@@ -89,7 +89,7 @@ def fleet_of(*heartbeats: Heartbeat, now_ms: float = 0.0) -> Fleet:
 
 def device_pages(request: GenerationRequest, tokens: int) -> tuple[Resident, ...]:
     """Return the heartbeat entries for a prompt's first `tokens` in device pages, which may end inside a chunk."""
-    nodes = chains.plan(hash_prompt(MODEL, request).chain.base, request.tokens[:tokens]).nodes
+    nodes = chains.build_chain(hash_prompt(MODEL, request).chain.base, request.tokens[:tokens]).nodes
     return tuple(Resident(node.hash, node.end, Tier.GPU, MODEL.fingerprint) for node in nodes)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from segue.continuation.chain import plan
+from segue.continuation.chain import build_chain
 from segue.protocol.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
 from segue.protocol.messages import Resident, Tier, TierCost
 from segue_router.routing.fast_path import plan_on_device
@@ -96,6 +96,6 @@ def test_a_tail_is_matched_where_another_model_would_end_a_chunk() -> None:
         chunk_tokens=288,
     )
     prompt = hash_prompt(model, REQUEST)
-    nodes = plan(prompt.chain.base, REQUEST.tokens[:768], model.chunking).nodes
+    nodes = build_chain(prompt.chain.base, REQUEST.tokens[:768], model.chunking).nodes
     fleet = fleet_with(*(Resident(node.hash, node.end, Tier.GPU, model.fingerprint) for node in nodes))
     assert best_of(plan_request(REQUEST, [prompt], fleet, now_ms=0.0)).cached_tokens == 768

@@ -29,7 +29,7 @@ REQUEST = make_request(length=700)
 
 
 def prefix_of(tokens: int, tier: Tier = Tier.GPU) -> Resident:
-    chain = chains.plan(chains.root(MODEL.fingerprint, SALT, NATIVE_CHUNKING), REQUEST.tokens[:tokens])
+    chain = chains.build_chain(chains.root(MODEL.fingerprint, SALT, NATIVE_CHUNKING), REQUEST.tokens[:tokens])
     return Resident(chain.nodes[-1].hash, tokens, tier, MODEL.fingerprint)
 
 

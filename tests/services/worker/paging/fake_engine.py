@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from segue.continuation.chain import plan
+from segue.continuation.chain import build_chain
 from segue.protocol.catalog_facts import Chunk, ChunkEntry
 from segue.protocol.messages import AssignmentId
 from segue.token_ids import TokenIds
@@ -39,7 +39,7 @@ def stored_chain(tokens: Sequence[int], namespace: Namespace = TENANT) -> tuple[
     """Return the catalog entries that these tokens would have if they were stored."""
     return tuple(
         ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, tail=chunk.is_tail))
-        for chunk in plan(namespace.root, tokens).nodes
+        for chunk in build_chain(namespace.root, tokens).nodes
     )
 
 

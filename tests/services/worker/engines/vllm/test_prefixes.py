@@ -7,7 +7,7 @@ from unittest.mock import patch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from segue.continuation.chain import plan
+from segue.continuation.chain import build_chain
 from segue.continuation.chunking import Chunking
 from segue.protocol.messages import AssignmentId, GenerationRequest
 from segue_worker.engines.vllm import prefixes
@@ -44,7 +44,9 @@ def test_advertised_prefixes_are_reusable_under_any_order_of_eviction(windows, r
 
     for _ in range(10):
         job = computed_job([0] * rng.randint(PAGE, 400) + [rng.randrange(3)] * rng.randrange(300))
-        hashes = {end: plan(ROOT, job.tokens[:end]).nodes[-1].hash for end in range(PAGE, job.computed + 1, PAGE)}
+        hashes = {
+            end: build_chain(ROOT, job.tokens[:end]).nodes[-1].hash for end in range(PAGE, job.computed + 1, PAGE)
+        }
         for end, digest in hashes.items():
             parts = info.layout.needed(end)
             needs[digest] = {(part.group, key) for part in parts for key in job.keys_between(part.start, end)}
@@ -113,7 +115,7 @@ def test_a_prefill_that_stops_in_the_middle_can_checkpoint_its_tail() -> None:
     job.computed = 2_048 + 2 * PAGE
     index, _ = indexed(job)
     (tail,) = index.announce_end(job)
-    assert tail.hash == plan(ROOT, job.tokens[: job.computed]).nodes[-1].hash
+    assert tail.hash == build_chain(ROOT, job.tokens[: job.computed]).nodes[-1].hash
     assert index.keys_of(tail) == job.keys_between(2_048, job.computed)
 
 

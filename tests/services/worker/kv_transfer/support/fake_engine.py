@@ -76,7 +76,7 @@ class Model:
                 tokens=tuple(tokens[node.start : node.end]),
                 sequence_tokens=len(tokens),
             )
-            for node in chain.plan(chain.root(self.fingerprint, self.salt, chunking), tokens, chunking).nodes
+            for node in chain.build_chain(chain.root(self.fingerprint, self.salt, chunking), tokens, chunking).nodes
         ]
 
     def registration(self, endpoint: registration_pb2.Endpoint) -> registration_pb2.RegisterRequest:
