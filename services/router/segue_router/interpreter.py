@@ -1,8 +1,7 @@
 """The router's main loop, which connects its state machine to real I/O and timers.
 
-`RouterMachine` takes an event (a request arrived, a worker replied) and returns effects (send an offer, deliver
-tokens). The interpreter applies them in order and never awaits. Slow work, such as planning or opening a stream to a
-worker, runs in a background task and reports back with another event.
+The interpreter applies the machine's effects in order and never awaits. Slow work, such as planning or opening a stream
+to a worker, runs in a background task and reports back with another event.
 
     API, planner, workers, timers --feed(event)--> RouterMachine.handle --effects--> _apply --> the same components
 """

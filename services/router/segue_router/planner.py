@@ -2,30 +2,18 @@
 
 For each `PlanRequested` effect, a background task takes these steps:
 
-1. It resolves the model name to its variants. Each is a `Model`.
-2. It hashes the prompt for each variant, which gives one `HashedPrompt` per variant.
+1. It resolves the model name to its variants.
+2. It hashes the prompt for each variant.
 3. It runs `routing.steps.plan_steps`, which ranks the workers and may ask which of the prompt's chunks are in S3. The
-   task looks that up in the catalog. A lookup's budget is the longest time for which the plan waits for the answer.
+   task looks that up in the catalog, and waits for the answer no longer than the lookup's budget.
 4. If the model has no ready worker, `routing.coverage` decides how long the request may wait for one.
-5. It returns the plan as a `Planned` event. A plan has either ranked candidates or an `Obstacle` that says why not.
+5. It returns the plan as a `Planned` event.
 
 Every effect is answered. A slow or unavailable catalog only makes the plan worse, because it is then based on cached
 entries. A router that has no endpoint map, or cannot resolve the model name, refuses the request.
 
 A stream that has begun stays on its variant while a worker of that variant has capacity for it, because only those
 workers can restore its KV cache. Otherwise it moves to any variant with the same weights hash, and is prefilled there.
-
-These fields of the effect decide how a request is planned:
-
-    fingerprint          The variant that generated the stream's latest token. It is empty for a new request.
-    query_catalog        Whether the catalog may be asked. Otherwise only cached entries are used.
-    waited_for           Why the request was queued, if it was. NO_WORKER means that no worker was ready.
-    reserve_if_declined  The request is starved, so one worker should keep capacity free for it.
-    skip_fast_path       Rank all workers, even if one has most of the prompt on its device.
-    suspect              Set if the prompt may have crashed a worker.
-    avoid                The workers to rank last.
-
-`Planner.explain` plans a hypothetical request for the `Explain` RPC, without the state machine.
 """
 
 from __future__ import annotations

@@ -6,8 +6,7 @@
     The router has started.        It is ready, unless `pool.serve_partial` is off and the pool is not ready.
 
 The first row that applies decides. The router counts as starting until it is first ready, for at most `_MAX_START_S`.
-The pool is ready while every cell has its minimum of tunnels or, with the setting `pool.serve_partial`, some cell has a
-tunnel.
+`tunnel_pool.core.readiness` decides when the pool is ready.
 
 A starting router waits, because it would otherwise crowd its requests onto a few workers and miss their cached
 prefixes. Later it stays ready even without workers, because it must queue the requests that wait for one.

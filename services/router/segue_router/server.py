@@ -3,9 +3,6 @@
 A request takes this path through the components:
 
     ingress --tunnel--> AttachServer --> RouterMachine --> Assignments --tunnel--> worker
-
-`RouterMachine` is the state machine that decides what happens to each request. The components `feed` it events, and
-`Interpreter` applies the effects that it returns, such as asking `Planner` to rank the workers or sending an offer.
 """
 
 from __future__ import annotations

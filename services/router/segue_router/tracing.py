@@ -1,6 +1,6 @@
 """OpenTelemetry spans of the router: `route` covers a whole request, with `plan` and `attempt` as its children.
 
-The name `route` refers to routing, not to a tunnel's routes. A request whose first worker is lost gives this trace:
+A request whose first worker is lost gives this trace:
 
     route          opened and closed by `api.requests`
       plan         by `planner`
@@ -11,8 +11,8 @@ The name `route` refers to routing, not to a tunnel's routes. A request whose fi
 `route` continues the caller's trace. The context of `attempt` is sent to the worker, so the worker's spans appear under
 the attempt that caused them. Without a collector, the caller's context is forwarded unchanged.
 
-A killed worker cannot export its open spans. The `attempt` span therefore lasts until the attempt ends, and records
-how it ended. It links to the request's previous attempt.
+A killed worker cannot export its open spans. The `attempt` span therefore lasts until the attempt ends, and records how
+it ended.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ class _ParentContext(NamedTuple):
 class RequestSpans:
     """The open spans of all active requests.
 
-    A submission is one arrival of a request, and has a unique submission id. If a request id arrives again while it is
-    running, `RouterMachine` rejects the duplicate, but until then both submissions have a `route` span. Plans and
-    attempts know only their request id, so their spans become children of the first submission's span.
+    If a request id arrives again while it is running, `RouterMachine` rejects the duplicate, but until then both
+    submissions have a `route` span. Plans and attempts know only their request id, so their spans become children of
+    the first submission's span.
     """
 
     def __init__(self) -> None:

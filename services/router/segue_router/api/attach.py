@@ -1,10 +1,8 @@
 """Serve the `Router.Attach` RPC, through which ingresses submit requests and receive tokens.
 
-Each Attach call is a tunnel: a long-lived gRPC stream that multiplexes one route (logical stream) per request. A route
-starts with a submission. If it closes before the request finishes, that request is cancelled.
-
-The router answers on the route with deliveries and token runs. A delivery has an attempt's first tokens
-(`TokensDelivery`) or the request's final outcome, after which the route is closed.
+Each Attach call is a tunnel, with one route per request. A route starts with a submission. If it closes before the
+request finishes, that request is cancelled. The router answers on the route with deliveries and token runs, and closes
+it after the final delivery.
 """
 
 from __future__ import annotations

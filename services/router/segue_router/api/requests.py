@@ -1,10 +1,7 @@
 """Submit requests to the router's state machine and return each delivery to the right requester.
 
 `attach` and the `Generate` RPC submit requests here, each with a sink for its output. The interpreter calls `deliver`
-for each `Deliver` effect, which carries an attempt's first tokens or the request's final outcome.
-
-A submission is one arrival of a request. It gets a submission id, a number that is never reused and that the machine
-repeats in every delivery. A late delivery therefore cannot reach a newer submission with the same request id.
+for each `Deliver` effect, and the effect's submission id selects the sink.
 
 This module also validates the tenant's salt, and opens and closes each request's trace span.
 """

@@ -2,9 +2,6 @@
 
 `Generate` and `Explain` use the same state machine and planner as ingress traffic, which arrives through tunnels
 instead (attach.py).
-
-`Generate` answers with a stream of deliveries. Each has either tokens or, at the end, the request's outcome: completed,
-error or cancelled.
 """
 
 # ruff: noqa: N802 - gRPC method names come from router.proto

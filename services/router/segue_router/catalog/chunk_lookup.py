@@ -1,16 +1,13 @@
 """Find out which KV cache chunks of a prompt are in the object store, without delaying the request for long.
 
-The planner calls this with a `HashedPrompt`, whose `chain` has the hashes of the prompt's full chunks under one model
-variant. It gets back a copy with the catalog's `entries` for the leading chunks, and the entry of a `tail` after them.
-Each call has a budget, which is the longest time that it waits for the catalog.
+The planner passes a `HashedPrompt`, and gets back a copy with the catalog's entries.
 
 Chunks are immutable, so their catalog entries are cached, and only the rest of the prompt is fetched:
 
     chunks    | cached | cached | cached | not cached | not cached | tail |
     fetched                              |------------------------------->|
 
-"Cached" always refers to this router's cache of entries, not to KV cache. A fetch ends at `request.max_cached_tokens`,
-which is the longest prefix that a worker could reuse. It begins earlier than shown in two cases:
+A fetch ends at `request.max_cached_tokens`. It begins earlier than shown in two cases:
 
 - A chunk can be deleted. The whole chain is therefore fetched again once any of its entries is too old (stale).
 - A chunk's sliding windows or recurrent state can be stored later than the rest of it. For a model that has them, the

@@ -3,11 +3,11 @@
 The planner calls `resolve` for every plan. The model names that workers register are resolved before their first
 request, and a resolved name is kept however long it is idle. Models therefore keep working during a catalog outage.
 
-A cached name is in one of three states, which `_Entry.models` gives:
+A cached name is in one of three states:
 
-    known       a tuple of variants   Requests use it, even while the catalog is unavailable.
-    unknown     an empty tuple        The catalog has no such name. A request asks again after `_NEGATIVE_TTL_S`.
-    unresolved  None                  The catalog did not answer. Requests fail at once, and only `run` asks again.
+    known       Requests use it, even while the catalog is unavailable.
+    unknown     The catalog has no such name. A request asks again after `_NEGATIVE_TTL_S`.
+    unresolved  The catalog did not answer. Requests fail at once, and only `run` asks again.
 
 `run` refreshes the names in all three states.
 """

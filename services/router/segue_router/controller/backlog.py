@@ -2,10 +2,7 @@
 
 `RouterMachine` keeps its backlog here: the requests that wait to start or resume, whether in the router's queue or in a
 worker's. A new request waits for the device time of the requests that are ahead of it, divided by this router's part of
-the workers. Both come from the `Demand` in each request's plan:
-
-    prefill_ms, decode_ms   The device time that the request's input and its expected output need.
-    workers, free_lanes     This router's share of the model's workers and of their free lanes. They may be fractions.
+the workers. Both come from the `Demand` in each request's plan.
 
 Tenants are served side by side. So another tenant is ahead only with as much work as the new request's own tenant has
 waiting, plus one request. With equal tenant weights, requests of 1 s each and one worker:

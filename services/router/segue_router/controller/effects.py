@@ -1,10 +1,6 @@
 """Outputs of `RouterMachine`, with their decision records. `segue_router.interpreter` applies them in order.
 
-To "feed" an event is to pass it to the machine. A submission id numbers one arrival of a request, because request ids
-can repeat. A delivery is a message for the submitter: an attempt's first tokens, or the request's final outcome.
-
-`RouterEffect`, at the end, includes five effects from `routing.feedback`. They tell routing about each attempt's load,
-success and timings.
+`RouterEffect`, at the end, also includes the effects in `routing.feedback`.
 """
 
 from __future__ import annotations
@@ -172,7 +168,7 @@ class SendCancel:
 
 @dataclass(frozen=True, slots=True)
 class CloseRoute:
-    """Close the route (the stream within a tunnel) of an assignment that has ended."""
+    """Close the route of an assignment that has ended."""
 
     worker: str
     assignment: AssignmentId

@@ -1,9 +1,6 @@
 """Inputs of `RouterMachine`. The interpreter creates them from messages, timers, plans and lost connections.
 
 Any event may be late or duplicated. Each carries the ids that the machine needs to detect this and ignore it.
-
-`RouterEvent`, at the end, includes two events from `routing`. `WorkerUnavailable` reports a worker process that is
-lost or has left, and `LeavingWorkers` lists the draining and unresponsive ones.
 """
 
 from __future__ import annotations
@@ -20,8 +17,9 @@ from segue_router.routing.plan import Plan
 class Submitted:
     """A request arrived.
 
-    The same request id can arrive again, so `api.requests` gives each arrival a new `submission_id`. The machine's
-    `Deliver` effects and some timers repeat that number, so that they cannot affect a later arrival.
+    The same request id can arrive again, for example after an ingress has failed over. Each submission therefore gets
+    a `submission_id` that is never reused. The machine's `Deliver` effects and some timers repeat that number, so that
+    they cannot affect a later submission.
     """
 
     submission: Submission

@@ -1,7 +1,6 @@
 """The fences of the router's state machine: its reasons to ignore a late, duplicate or misdirected event.
 
-`segue.protocol.fences.Fence` counts the ignored events by these names. A "delta" here is any message with tokens.
-A submission is one arrival of a request at this router; the same request id can arrive again later.
+The ignored events are counted by these names. Those about a delta also apply to a token run.
 """
 
 from __future__ import annotations

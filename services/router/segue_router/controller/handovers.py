@@ -1,8 +1,7 @@
 """Move a stream off a worker that is leaving, while that worker goes on streaming. This module does no I/O.
 
-A worker is leaving while it drains or is unresponsive. Each of its streams then gets a handover, in which the router
-first brings the stream's KV cache onto another worker, the successor. It does so with a prefetch: a request of
-the router's own, for one token after the stream's tokens so far. A prefetch is planned, queued and offered like any
+In a handover, the router first brings the stream's KV cache onto the successor. It does so with a prefetch: a request
+of the router's own, for one token after the stream's tokens so far. A prefetch is planned, queued and offered like any
 other request, so it works on every engine. Its token is discarded. For a stream of 1,000 tokens:
 
     leaving worker             router                        successor
@@ -30,13 +29,8 @@ If something else happens before the switch:
 
 This module chooses the streams and judges their progress. `RouterMachine` runs the prefetches and makes the switch.
 
-A stream and its prefetch are each a `RequestState`. A stream's `length` is its prompt plus its output so far, and its
-`moves` field is the history of its handovers. A prefetch's `phase` is WAITING in the router's queue, ACCEPTED while
-the successor loads the KV cache, and STREAMING once its token has arrived. A `Handover` has:
-
-    stream, prefetch  The client's request, and the current prefetch.
-    source            The stream's attempt on the leaving worker. `is_streaming` says whether that attempt still runs.
-    successor         The worker process on which the latest prefetch completed, or None.
+A prefetch's phase is WAITING in the router's queue, ACCEPTED while the successor loads the KV cache, and STREAMING once
+its token has arrived.
 """
 
 from __future__ import annotations

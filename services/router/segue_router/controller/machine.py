@@ -31,27 +31,13 @@ The machine also sheds load, which means that it fails a new request that would 
 that crash workers, and hands streams over from leaving workers. A handover's prefetches are requests too. They go
 through the same phases, but have no client to deliver to.
 
-A submission is one arrival of a request at this router. A request id can arrive again, for example after an ingress
-has failed over, so each submission has a number of its own. Whatever workers and the network do, each submission gets:
+Whatever workers and the network do, each submission gets:
 
 - exactly one final delivery, at the latest when a token misses its deadline;
 - consecutive tokens without gaps or repeats, from one attempt at a time;
 - all its tokens from variants with the same weights hash.
 
-Throughout, `state` is a `RequestState`. These parts of it decide most branches, and each section below adds its own:
-
-    output            Receives the tokens that bypass the machine, so `delivered` can grow between two events.
-    delivered         The number of output tokens that the client has, including those of earlier submissions.
-    interrupted       A new attempt would resume a stream that was preempted, or has lost its worker or router.
-    finish_reason()   Not None if the delivered tokens complete the answer, even if the worker's result is missing.
-    attempts.active   The running attempt, or None. An attempt's `resumed_at` is `delivered` at the time of its offer.
-    attempts.last     The latest attempt, even if it has ended. It is None before the first offer.
-    plan.source       The `Plan` as the planner returned it. `plan.remaining` indexes the candidates not yet tried.
-    plan.records      The ended attempts of that plan that are not in a decision record yet.
-    failures          The count of failed attempts since the last token, and the workers that plans should rank last.
-    wait.checked_out  The request's queue entry after a wakeup, until the request is accepted, ends or queues again.
-    handover          Set on a client's stream while it is being moved.
-    prefetch_for      Set only on a prefetch. It is the handover to which the prefetch belongs.
+Throughout, `state` is a `RequestState`. Token runs bypass the machine, so `state.delivered` can grow between events.
 """
 
 from __future__ import annotations

@@ -9,9 +9,6 @@ A worker sends an attempt's tokens in two kinds of message:
 
 Both happen on one thread, and neither awaits. An attempt that has ended therefore adds no token, and a resume starts
 from exactly the tokens that were forwarded.
-
-A submission is one arrival of a request at this router. It may continue an answer whose first tokens were delivered
-earlier, for example by a router that has since been lost. `Output.start` counts those tokens.
 """
 
 from __future__ import annotations
@@ -48,7 +45,7 @@ class Output:
     """The output of one submission, across its attempts."""
 
     fence: Fence  # Counts the rejected messages by reason.
-    submission_id: int  # The router's number for the submission. Unlike a request id, it is never reused.
+    submission_id: int  # From the `Submitted` event.
     start: int  # The number of output tokens that earlier submissions of the request delivered.
     max_new_tokens: int  # The limit for `tokens`.
     tokens: array[int] = field(default_factory=lambda: array("I"))  # Delivered by this router, at 4 bytes each.

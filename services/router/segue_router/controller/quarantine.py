@@ -11,9 +11,7 @@ so all routers apply the same rules without talking to each other. A loss withou
         +------------------------- 10 min -------------------------+
 
 - An ordinary request resumes at once.
-- A suspect goes to the newest worker, which runs one suspect at a time until its first token. If the only suitable
-  worker is one that survived the crash, the suspect waits for another, for at most half of the time to its deadline
-  (see `routing.suspects`).
+- A suspect is tried once more, on the worker that `routing.suspects` chooses.
 - A quarantined prompt is refused.
 
 No report names a prompt that crashes a later decode step or gets the whole worker killed. For such prompts,

@@ -2,7 +2,7 @@
 
 When a queued request does not fit, the requests behind it may use the free capacity (see `wake_rounds`). Small requests
 could thus overtake a large one forever. To prevent that, `RouterMachine` keeps a clock for the oldest request that
-waits for capacity in each subqueue of the fair queue, which is one tenant's requests for one model:
+waits for capacity in each subqueue of the fair queue:
 
     0 s   The request becomes the oldest, and its clock starts.
     2 s   After `starved_ms` it is starved, and is planned again. The plan names one worker that reserves capacity for

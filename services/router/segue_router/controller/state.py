@@ -1,18 +1,9 @@
 """The state that `RouterMachine` keeps for each request, and the reports that are derived from it.
 
-`RequestState`, at the end of this file, has the request as it was submitted, its phase, and one part for each concern:
+Start with `RequestState`, at the end of this file. It has one part for each concern, such as the plan or the attempts.
 
-    output      Output           The tokens that the client has received.
-    deadline    Deadline         When the next token is due.
-    plan        CurrentPlan      The ranked candidates, and which of them are still to be tried.
-    attempts    Attempts         The attempt that is running, and the earlier ones that the client's usage reports.
-    failures    Failures         The retry count, and the workers to avoid.
-    wait        QueueWait        The request's place in the fair queue, and its wait for a worker.
-    crashes     CrashHistory     The lost workers that the request may have crashed.
-    moves       HandoverHistory  The results of its past handovers.
-
-A submission is one arrival of a request at this router. If it continues an answer, such as one that another router
-began, its `request.tokens` end with the earlier output:
+If a submission continues an answer, such as one that another router began, its `request.tokens` end with the earlier
+output:
 
     |           request.tokens           | output.tokens |
     | prompt            | earlier output | new output    |
@@ -289,11 +280,7 @@ class QueueWait:
 
 @dataclass(slots=True, eq=False)
 class Handover:
-    """The progress of moving one stream off a worker that is leaving.
-
-    While the stream runs on, the router sends prefetches of its tokens so far to another worker, the successor. Each
-    prefetch is a request with its own `RequestState`. The stream switches once the successor has caught up.
-    """
+    """The progress of moving one stream off a worker that is leaving. The `handovers` module explains the steps."""
 
     stream: RequestState
     source: Attempt  # The stream's attempt on the leaving worker.
@@ -322,7 +309,7 @@ class HandoverHistory:
 
 @dataclass(slots=True)
 class RequestState:
-    """A request between its submission and its final delivery. The module's docstring lists its parts."""
+    """A request between its submission and its final delivery."""
 
     request: GenerationRequest  # As submitted. `attempt_request` adds the output since then.
     submitted_ms: float
@@ -352,7 +339,6 @@ class RequestState:
 
     @property
     def submission_id(self) -> int:
-        """The router's number for this submission. Unlike the request id, it is never reused."""
         return self.output.submission_id
 
     @property

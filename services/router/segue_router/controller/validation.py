@@ -1,8 +1,4 @@
-"""The checks that `RouterMachine` applies to each submission before it creates a request.
-
-A submission is a request as an ingress sends it. If it continues an answer, it also has the number of output tokens
-that the client has (`delivered`), and the attempt number after which numbering continues (`last_attempt`).
-"""
+"""The checks that `RouterMachine` applies to each submission before it creates a request."""
 
 from __future__ import annotations
 

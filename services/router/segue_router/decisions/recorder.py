@@ -1,7 +1,6 @@
-"""Publish each finished routing decision to the metrics, the log and the catalog.
+"""Report each finished routing decision to the metrics, the log and the catalog.
 
-A decision is one plan of a request, with the attempts that were made from it. The state machine emits it when the
-request ends, queues or needs a new plan.
+The state machine emits a decision when the request ends, queues or needs a new plan.
 """
 
 from __future__ import annotations

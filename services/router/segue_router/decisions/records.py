@@ -1,9 +1,7 @@
 """Convert a routing decision to the `DecisionRecord` message that the catalog stores.
 
-A decision is one plan, with its `ranked` candidates, and the attempts made from it. An attempt's `choice` is the index
-of its candidate in `ranked`. The record's `worker` and `fingerprint` are those of the last attempt.
-
-A record never contains tokens, the tenant's name or the tenant's salt.
+The record's `worker` and `fingerprint` are those of the last attempt. A record never contains tokens, the tenant's name
+or the tenant's salt.
 """
 
 from __future__ import annotations

@@ -11,9 +11,6 @@ For a new request, the tunnel pool's `no_coverage` setting decides:
 
 A stream that has already delivered tokens can use direct calls too. Otherwise it waits until its own deadline.
 
-Such a stream is `pinned` to the variant that generated its latest token, and can continue only on that variant or on
-one with the same weights. For a new request, `pinned` is "", and any variant of its model name is acceptable.
-
 Waiting is pointless after a rollout has replaced something that the request needs: the weights that generated a
 stream's tokens, or the tokenizer that produced a request's ids. `_replaced_wait_s` detects that and shortens the wait.
 """
@@ -82,7 +79,8 @@ class Coverage:
 
         Args:
             plan: The result of routing.
-            pinned: The variant that generated the stream's latest token, or empty.
+            pinned: The variant that generated the stream's latest token. It is empty for a new request, which may run
+                on any variant of its model name.
             fingerprints: The variants of the request's model name.
             avoid: Workers to rank last.
             same_weights: The variants that may continue the stream in place of `pinned`.

@@ -1,7 +1,7 @@
 """Estimate the device time that a request needs, and this router's share of the workers that can supply it.
 
-The planner attaches the result to each plan. The router machine adds up the demands of queued requests to predict how
-long a new request would wait, and sheds it if that is too long (docs/routing.md, "Shedding").
+The planner attaches the result to each plan, and `controller.backlog` predicts queue waits from it (docs/routing.md,
+"Shedding").
 """
 
 from __future__ import annotations

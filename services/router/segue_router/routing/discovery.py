@@ -1,17 +1,15 @@
 """Track which worker processes are alive. `workers.monitor` feeds events to `WorkerTracker` and applies its effects.
 
-A worker process is identified by its worker id and epoch. The router may have several tunnels to one process, and
-elects one of them to carry the heartbeats. An epoch of 0 means that it is not known yet: a tunnel may open before any
-heartbeat has named the process at its other end. `WorkerTracker` does no I/O. It applies these rules:
+The router may have several tunnels to one process, and elects one of them to carry the heartbeats. An epoch of 0 means
+that it is not known yet: a tunnel may open before any heartbeat has named the process at its other end. `WorkerTracker`
+does no I/O. It applies these rules:
 
 - A heartbeat is accepted only if it arrives on a tunnel to that worker, belongs to the worker's newest epoch, and has a
   higher sequence number than the previous heartbeat.
 - Heartbeats report only the changes to a worker's caches. An election tells the worker the last sequence number that
   arrived, so replacing a tunnel loses no change.
-- If changes were missed, the router asks for a full report, which has two parts:
-  1. The snapshot has all prefixes on the device, in one heartbeat with the flag `snapshot`. Until it arrives, changes
-     to the device are ignored.
-  2. The listing has the contents of RAM and SSD, over several heartbeats. The first has the flag `held_reset`.
+- If changes were missed, the router asks for a full report (see `Heartbeat`). Until its snapshot arrives,
+  changes to the device are ignored.
 - Closing a tunnel to an old epoch ends the assignments on that tunnel and does not affect the current process.
 - A process that sends nothing for `unresponsive_ms` is unresponsive. Its requests go on, and its next frame makes it
   responsive again.

@@ -9,8 +9,6 @@ tiers can change the decision in only two ways:
 
 `plan_on_device` then ranks only the workers that have the prefix on their device. If all of them decline, the router
 machine requests a full plan.
-
-`request.max_cached_tokens` is the part of the prompt that can come from a cache: normally all but its last token.
 """
 
 from __future__ import annotations

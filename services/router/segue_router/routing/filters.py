@@ -1,17 +1,7 @@
 """Filter: the hard constraints that a worker must meet before the planner scores it for a request.
 
 To add a constraint, write a predicate here and list it in `FILTERS`. No other code has to change (docs/routing.md,
-"Adding a filter"). A predicate gets two arguments:
-
-- a `WorkerView`, which has the worker's id, its latest `heartbeat` and its `load`;
-- a `FilterContext`, which has the `request`, its cached prefixes, and values that are computed once per request.
-
-The capacity filters read these counts:
-
-    view.free_pages             The worker's free pages, less those of this router's recent offers.
-    view.load.pages.evictable   Pages of cached prefixes that the worker can free.
-    view.load.pages.total       All of its pages; 0 if it has not reported them.
-    view.load.headroom_tokens   KV cache that offers cannot get, because accepted answers will grow into it.
+"Adding a filter").
 
 Filters run for every worker on every request, so keep them cheap. They see slightly stale state, and the worker checks
 admission again when the offer arrives.

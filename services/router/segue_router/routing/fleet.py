@@ -10,8 +10,6 @@ a heartbeat arrives that must include it.
 
 For example, an idle worker with 100 free pages gets an offer that needs 300 ms of prefill and 20 pages. The next plan
 sees a queue of 300 ms and 80 free pages. The acceptance reports the pages, and a later heartbeat reports the rest.
-
-A tenant tag is a hash that stands for a tenant in worker reports.
 """
 
 from __future__ import annotations

@@ -1,11 +1,6 @@
 """The routing pipeline: match the prompt, filter the workers, score a shortlist, and pick an order.
 
-`plan_request` is the entry point, and `_run_pipeline` has the four stages. The result is a `Plan`: the candidates in
-the order in which they get offers, or the `Obstacle` that explains why there is none. A plan also has:
-
-    pruned   How many workers and candidates were left out, by reason. Each stage adds to one shared counter.
-    demand   The device time that the request needs, from which the router predicts waits in its queue.
-    prompt   The facts that the fleet records when an offer is sent, such as the chunks that will be prefilled.
+`plan_request` is the entry point, and `_run_pipeline` has the four stages.
 
 A model name can have several variants, whose chunk hashes differ. `prompts` is therefore the request's one prompt,
 hashed once for each variant. Each variant is matched, filtered and scored by itself, and all are ranked together.

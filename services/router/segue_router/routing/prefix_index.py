@@ -6,8 +6,6 @@ tiers:
 - GPU: the whole prefix is in device pages. Workers report only some lengths (`segue_worker.paging.advertised`).
 - INFLIGHT: a running prefill will reach that length. The router also adds these itself when it sends an offer.
 
-A heartbeat lists changes: `resident` has the worker's new prefixes of both tiers, and `gone` the ones that it has lost.
-
 Copies in RAM and on SSD are in `tier_index`, and the catalog tracks S3. Times are ms on the router's clock.
 """
 

@@ -1,10 +1,8 @@
 """The cost of restoring a prompt's KV cache to one worker from RAM, SSD, peers or the object store (S3).
 
-`score.Scorer` calls `possible_restores` for each shortlisted worker, and `OfferChains` for the plan's candidates.
-
-A chunk is stored as one object per layer group, and each object is read from the cheapest tier that has it. A prefix
-can be restored if every full-attention group has all its chunks, and every sliding-window group has the chunks inside
-its window. Recurrent state counts as a window of one token. For example, with chunks of 256 and a window of 300 tokens:
+Each of a chunk's objects is read from the cheapest tier that has it. A prefix can be restored if every full-attention
+group has all its chunks, and every sliding-window group has the chunks inside its window. For example, with chunks of
+256 and a window of 300 tokens:
 
     chunk ends at    256    512    768    1024
     full attention   RAM    RAM    SSD    S3
@@ -13,9 +11,7 @@ its window. Recurrent state counts as a window of one token. For example, with c
 
 A restore of 768 tokens reads three full-attention objects and the last two window objects.
 
-`match.stored` lists the prompt's chunks in order. Each has its `copies`: for every layer group, the workers that have
-the object in RAM or on SSD, and whether S3 has it. A group's `window` is 0 for full attention. Tiers compare by their
-distance from the device: RAM < SSD < PEER < OBJECT.
+Tiers compare by their distance from the device: RAM < SSD < PEER < OBJECT.
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
 """Choose the worker for a suspect: a prompt that was running when an engine crashed, and may be the cause.
 
-The router machine lets a suspect run once more, and refuses it after a second crash (`controller.quarantine`).
-`steps.plan_steps` calls `place_suspect` before it plans such a request.
+`controller.quarantine` decides which prompts are suspects.
 
 Every router chooses the newest worker, so all copies of the prompt go to the same worker and can crash only that one.
 With one or two workers, the newest is the crashed worker after its restart. With more, it is usually a survivor.
+
+The chosen worker runs one suspect at a time, until its first token. If the only suitable worker is one that survived
+the crash, the suspect waits for another, for at most half of the time to its deadline.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Suspension: a circuit breaker for workers that are alive but fail their requests. Times are ms on the router's clock.
 
-The fleet reports each offer and outcome here, and the filters ask for `failed_workers` and `excluded_workers`.
-
 1. A failed attempt may be the request's fault. It therefore counts against the worker only after the same request has
    completed on another worker.
 2. With `MIN_FAILURES` such failures since its last completed attempt, a worker is marked as faulty.

@@ -3,8 +3,6 @@
 The server calls `export_pool_metrics` once. Each field of `PoolMetrics` declares one metric, which is named after the
 field. `gauge` and `counter` take the help text. `gauge_by` and `counter_by` first take a label's name and values, and
 the field holds a number for each value.
-
-An endpoint is "listed" while it is in the catalog's map, and "vanished" for a grace period after it leaves.
 """
 
 from __future__ import annotations

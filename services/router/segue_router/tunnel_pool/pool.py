@@ -1,7 +1,7 @@
 """`TunnelPool`: the tunnel pool's public interface and all of its I/O.
 
-The pool keeps a few writers (tunnels) open to each worker endpoint. `workers.tunnels` gives it the endpoint map, and
-`workers.assignments` calls `bind` to open a route for one request on one writer.
+`workers.tunnels` gives the pool the endpoint map, and `workers.assignments` calls `bind` to open a route for one
+request on one writer.
 
 All decisions are made by the state machine `PoolCore`. `_feed` passes it an event, and `_apply` performs the effects
 that it returns. Three effects run in their own tasks, and report back with further events:

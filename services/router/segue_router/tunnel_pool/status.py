@@ -1,8 +1,6 @@
 """Convert the tunnel pool's telemetry and settings to the protobuf message that GetPool returns.
 
-The pool admin API calls `status_to_proto` with a snapshot of the pool. Its helpers each copy one part of that
-snapshot (a view from `core.telemetry`) into the matching message. Durations change from seconds to milliseconds, and
-enums become their string values. `pool.proto` documents every field.
+Durations change from seconds to milliseconds, and enums become their string values. `pool.proto` documents every field.
 """
 
 from __future__ import annotations

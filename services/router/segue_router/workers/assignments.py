@@ -1,7 +1,6 @@
 """Send offers to workers and relay their responses to the router's state machine.
 
-The router's interpreter calls `Assignments` for the machine's effects `SendOffer`, `SendCancel` and `CloseRoute`. Each
-assignment has its own task, and its own route on a tunnel to the worker:
+Each assignment has its own task, and its own route on a tunnel to the worker:
 
     router                worker
       |------ Offer ------->|
@@ -13,7 +12,7 @@ assignment has its own task, and its own route on a tunnel to the worker:
 A route that ends early is reported as `RouteDropped`, so that the machine can retry or resume the request.
 
 If the worker has no tunnel, the pool's `no_coverage` setting decides: the assignment waits for a tunnel, is dropped, or
-runs as a direct gRPC call. Offer replies also update the fleet, which is routing's view of each worker's load.
+runs as a direct gRPC call. Offer replies also update the fleet.
 """
 
 from __future__ import annotations

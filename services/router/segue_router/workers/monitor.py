@@ -8,18 +8,7 @@ which worker processes are alive, and then updates:
 - the router machine, when a worker is lost or leaving, or when queued requests should be planned again;
 - the tunnel pool, with the worker process that each tunnel leads to.
 
-A worker process is identified by its worker id and its epoch, which grows with each restart. The router has several
-tunnels to each process and elects one of them to carry the heartbeats. A heartbeat lists only the changes to the
-worker's caches, so after a lost one the router asks for a snapshot of all of them.
-
 Timeouts use `listening_ms`, which stops while this router is stalled. The fleet's timestamps use the ordinary `now_ms`.
-
-The monitor also sets three flags on the fleet's view of a worker:
-
-    withheld       No tunnel to the worker accepts new requests. `view.draining` is then true as well.
-    unlisted       The worker has left the endpoint map, and the pool's grace period for it is over. Its streams are
-                   handed over as if it were draining.
-    unresponsive   The worker has missed a heartbeat or its engine is silent, but it does not count as lost yet.
 """
 
 from __future__ import annotations

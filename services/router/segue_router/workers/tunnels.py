@@ -2,8 +2,6 @@
 
 The catalog's endpoint map tells the pool which workers to dial. Tunnel connects, losses and heartbeats are forwarded to
 the worker monitor. Routing chooses the worker for a request, and the pool only chooses among that worker's tunnels.
-
-The pool calls each tunnel a *writer*.
 """
 
 from __future__ import annotations

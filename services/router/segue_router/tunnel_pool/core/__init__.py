@@ -5,7 +5,7 @@ which answers one question:
 
 - `debouncer`: has a changed endpoint map become stable?
 - `endpoints`: which worker endpoints should be connected?
-- `floor`: how many writers (tunnels) should each endpoint have?
+- `floor`: how many writers should each endpoint have?
 - `inventory`: which writers exist, and is each of them Warm, Active or Draining?
 - `coverage`: how many writers lead to each endpoint and cell?
 - `draining`: when is a draining writer closed?
@@ -17,5 +17,6 @@ which answers one question:
 - `selection`: which writer carries a new route?
 - `readiness`: should the router get traffic, and how far has shutdown got?
 
-`model` holds shared value types, `policy` the settings, and `telemetry` a read-only snapshot of the core.
+`model` holds shared value types, `policy` the settings, and `telemetry` a read-only snapshot of the core. In all of
+these modules, times are the caller's monotonic seconds.
 """

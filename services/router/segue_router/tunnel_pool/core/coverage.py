@@ -1,10 +1,9 @@
-"""Count coverage: the number of writers (tunnels) that lead to each endpoint, cell and group.
+"""Count coverage: the number of writers that lead to each endpoint, cell and group.
 
-A group (`CellFamily`) is the IPv4 or the IPv6 part of a cell. For example, a worker that serves two models listens on
-one IPv4 address with two writers, and on one IPv6 address with one. Each of its two cells then has a coverage of 3:
-2 in the cell's IPv4 group and 1 in its IPv6 group.
+Suppose that a worker that serves two models listens on one IPv4 address with two writers, and on one IPv6 address with
+one. Each of its two cells then has a coverage of 3: 2 in the cell's IPv4 group and 1 in its IPv6 group.
 
-By default, only serving writers count. These accept new routes, because they are Active or a draining fallback.
+By default, only serving writers count.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ For example, two workers register within 0.1 s:
     0.0 s   Map B is read. It differs from the accepted map A, so it is unstable.
     0.1 s   Map C is read and replaces B, which is never accepted.
     0.3 s   `MAP_COALESCE_S` has passed without a read. That counts as a second read of C, so C is accepted.
-
-Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations

@@ -1,17 +1,13 @@
 """Decide which new tunnels the pool needs, and start as many dials as the limits allow.
 
-`PoolCore` calls `Dialer.start_needed` in every reconciliation. A writer (a tunnel in the pool) is dialed for one of
-three reasons:
+`PoolCore` calls `Dialer.start_needed` in every reconciliation. A writer is dialed for one of three reasons:
 
-1. An endpoint has fewer Active writers than its floor, the target number.
-2. A pending generation, which will replace the active one, has fewer writers than the floor for an endpoint.
+1. An endpoint has fewer Active writers than its floor.
+2. A pending generation has fewer writers than the floor for an endpoint.
 3. A single writer, the victim, is due to be replaced. This tests that dials to its endpoint still work.
 
 For example, an endpoint with a floor of 3, one Active writer and one dial in flight needs one more dial. `Refill` then
 applies backoff and the limit on concurrent dials. Nothing here does I/O: `TunnelPool` performs the returned dials.
-
-An endpoint is listed while it is in the catalog's endpoint map. After it has left the map, it stays dialable for a
-grace period. An endpoint that an operator has drained is not dialable. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations

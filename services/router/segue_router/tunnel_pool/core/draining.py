@@ -1,10 +1,7 @@
-"""Decide when a draining writer (tunnel) is closed, and when a fallback stops accepting routes.
+"""Decide when a draining writer is closed, and when a fallback stops accepting routes.
 
-A draining writer normally just finishes its open routes. A fallback also accepts new ones, because a new generation of
-writers failed to reach its endpoint. In each reconciliation, `PoolCore` first takes that role from every fallback for
-which `fallback_can_end` is true. It then closes the writers that `sweep_draining` selects.
-
-These functions change nothing. Times are the caller's monotonic seconds.
+In each reconciliation, `PoolCore` first takes the fallback role from every writer for which `fallback_can_end` is true.
+It then closes the writers that `sweep_draining` selects. These functions change nothing.
 """
 
 from __future__ import annotations
@@ -44,7 +41,7 @@ def fallback_can_end(
         active: Coverage by Active writers only.
         serving: Coverage including fallbacks.
         listed: The endpoints that are in the catalog's map and that no operator has drained.
-        required: The groups that must stay covered. A group is the IPv4 or the IPv6 part of a cell.
+        required: The groups that must stay covered.
         policy: Supplies `survivability_min`, each cell's minimum number of writers.
         now: The current time.
     """

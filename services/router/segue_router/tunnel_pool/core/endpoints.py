@@ -1,7 +1,7 @@
 """Track the worker endpoints that the tunnel pool should be connected to.
 
-`PoolCore` applies each endpoint map (the catalog's list of workers) to the `EndpointSet` once the map is stable. An
-endpoint that has left the map is kept for a grace period, so that a catalog glitch does not close healthy tunnels:
+`PoolCore` applies each endpoint map to the `EndpointSet` once the map is stable. An endpoint that has left the map is
+kept for a grace period, so that a catalog glitch does not close healthy tunnels:
 
     listed --leaves the map--> vanished --`endpoint_grace_s`--> removed
        ^-----is listed again------'
@@ -11,8 +11,6 @@ a worker misses purges, so the period ends `MAX_UNLISTED_S` after the endpoint v
 
 There is no grace period if the endpoint was expected to go: an operator drained it, or its worker announced a shutdown.
 The period ends early if the endpoint is superseded, which means that a map has listed its worker with a higher epoch.
-
-Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
 """The inputs (`PoolEvent`) and outputs (`Effects`) of the tunnel pool's state machine, `machine.PoolCore`.
 
-`pool.TunnelPool` sends each event and performs the effects that come back. For example, a writer (a tunnel in the pool)
-that carries one request causes this exchange:
+`pool.TunnelPool` sends each event and performs the effects that come back. For example, a writer that carries one
+request causes this exchange:
 
     Effects.dials -> Connected -> RouteBound -> RouteUnbound -> Effects.closes -> WriterEnded
 
-Opening a route is called a bind, and takes the binding lock of the route registry. The events that change which
-writers accept routes in one step, `Connected` and `CommitGeneration`, must be sent while the caller holds
-`pool.WriterSetGuard`. That is a set of locks which includes the binding lock, so no bind sees half of the change.
+The events that change which writers accept routes in one step, `Connected` and `CommitGeneration`, must be sent while
+the caller holds `pool.WriterSetGuard`. It includes the binding lock, so no bind sees half of the change.
 """
 
 from __future__ import annotations

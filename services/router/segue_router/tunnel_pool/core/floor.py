@@ -1,4 +1,4 @@
-"""Compute the *floor*: the number of writers (tunnels) that each worker endpoint should have right now.
+"""Compute the floor: the number of writers that each worker endpoint should have right now.
 
 `PoolCore` recomputes the floors in every reconciliation, in these steps:
 
@@ -11,7 +11,7 @@
 5. Give the writers that an unreachable endpoint lacks to the other endpoints of its cell.
 
 Steps 1 to 4 are `Floors.targets`, and step 5 is `compensate_for_unreachable`. The lower-case names are settings of
-`PoolPolicy`. Times are the caller's monotonic seconds.
+`PoolPolicy`.
 """
 
 from __future__ import annotations

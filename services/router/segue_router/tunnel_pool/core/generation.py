@@ -1,4 +1,4 @@
-"""Generations: switch the pool atomically from one set of writers (tunnels) to the next.
+"""Generations: switch the pool atomically from one set of writers to the next.
 
 `PoolCore` requests a generation when the endpoint map changes, when an operator asks, or periodically. The generation
 is pending while its writers are dialed. Once `assess` finds that they cover enough of the map, `PoolCore` commits it:
@@ -8,14 +8,12 @@ for the same map join it.
 A writer is called fresh if it counts towards the pending generation. If only the map changed, the existing writers to
 unchanged endpoints are fresh too, so adding or removing a worker does not disturb the others.
 
-Fresh writers must cover `min_fresh_ratio` (0.8 by default) of the endpoints, and of the groups. A group (`CellFamily`)
-is the IPv4 or the IPv6 part of a cell. For example, four of five connected IPv4 endpoints have a fresh writer:
+Fresh writers must cover `min_fresh_ratio` (0.8 by default) of the endpoints, and of the groups. For example, four of
+five connected IPv4 endpoints have a fresh writer:
 
 - If all five are in one cell, 4/5 of the endpoints and 1/1 of the groups are covered. The generation is committed. The
   fifth endpoint's old writers drain, but remain as a fallback that still accepts routes.
 - If the fifth is alone in a second cell, only 1/2 of the groups are covered. The generation stays pending.
-
-Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations

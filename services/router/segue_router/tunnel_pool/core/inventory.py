@@ -1,9 +1,9 @@
-"""The pool's writers (tunnels to worker endpoints) and their lifecycle.
+"""The pool's writers and their lifecycle.
 
 `PoolCore` adds a writer to the `Inventory` when its dial connects, and removes it when its tunnel has ended. In
-between, its contour (lifecycle state) only moves forward. `TRANSITIONS` lists every allowed change.
+between, its contour only moves forward. `TRANSITIONS` lists every allowed change.
 
-    Warm      Connected, but waiting for its generation to be committed. It has no routes (requests).
+    Warm      Connected, but waiting for its generation to be committed. It has no routes.
     Active    Accepts new routes.
     Draining  Open routes continue. It accepts no new ones, unless it is a fallback.
 
@@ -11,9 +11,7 @@ A fallback is an old writer whose endpoint a new generation of writers failed to
 writer can take them.
 
 Closing a tunnel takes time. `Inventory.close` therefore only sets `closing`, and the writer keeps its contour until
-`Inventory.remove` is called. A writer is live until `closing` is set.
-
-Times are the caller's monotonic seconds.
+`Inventory.remove` is called.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The tunnel pool's state machine. It takes an event and the time, returns effects, and performs no I/O.
 
 `pool.TunnelPool` calls `PoolCore.handle` for each event, and then dials and closes tunnels as the effects say. The goal
-is that each worker endpoint has its floor (a target number) of writers (tunnels), on which requests open routes.
+is that each worker endpoint has its floor of writers, and that each cell keeps the policy's `survivability_min` of
+serving writers.
 
 A writer's life:
 
@@ -13,14 +14,6 @@ A writer of the active generation becomes Active as soon as it connects. When th
 are to be swapped, a pending generation is dialed. Its writers stay Warm until it covers enough endpoints to be
 committed. In that one step they become Active, and the writers that they replace begin to drain. An old writer that has
 no replacement drains as a fallback: it still accepts routes if no Active writer can.
-
-An endpoint is listed while it is in the catalog's endpoint map. If it leaves the map unexpectedly, it has vanished: it
-keeps its writers for a grace period, in case the catalog is wrong. Both kinds are dialable, unless an operator has
-drained them.
-
-A `record` is the state of one writer. It is `live` until the pool begins to close it, and `serving` while it accepts
-new routes. Coverage counts the serving writers per endpoint, per cell, and per group, which is the IPv4 or the IPv6
-part of a cell. Each cell must keep the policy's `survivability_min` of them.
 
 A draining writer is closed after its last route, or at a deadline (`force_close_after_s`) even if it has routes. A
 writer that only a timer has replaced is exempt from the deadline, because that is no reason to break a long answer.
@@ -113,7 +106,7 @@ _WRITER_EVENTS = (Connected, DialFailed, DialAbandoned, WriterEnded, HealthChang
 class PoolCore:
     """Decides which tunnels to dial, use, drain and close.
 
-    Not reentrant. Times are the caller's monotonic seconds. The components are public so that telemetry can read them.
+    Not reentrant. The components are public so that telemetry can read them.
 
     Args:
         policy: The initial settings.

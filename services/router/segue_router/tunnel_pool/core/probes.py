@@ -2,8 +2,6 @@
 
 `PoolCore` calls `Probes.start_due` in each reconciliation, and `TunnelPool` opens the connections. A successful probe
 ends the quarantine early. A failed probe has no effect, so probing never prolongs an outage.
-
-Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations

@@ -1,11 +1,8 @@
 """Decide whether the tunnel pool accepts traffic: readiness and shutdown. `PoolCore` updates both after each change.
 
-The pool is ready once every cell has `survivability_min` writers (tunnels), even if it is still dialing more. With
+The pool is ready once every cell has `survivability_min` writers, even if it is still dialing more. With
 `serve_partial`, it is also ready while only some cells have writers, except during the first `PARTIAL_AFTER_S` of
 startup. Both names are settings of `PoolPolicy`. The router's `/readyz` depends on the pool's readiness.
-
-`coverage.cells` and `coverage.endpoints` count the writers that accept routes. Times are the caller's monotonic
-seconds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Refill: pace the dials that bring each worker endpoint up to its target number of writers (tunnels).
+"""Refill: pace the dials that bring each worker endpoint up to its floor.
 
 `dialing.Dialer` asks which dials may start, and `PoolCore` reports how each dial and tunnel ended. The delay before the
 next dial grows with the endpoint's consecutive failures:
@@ -11,9 +11,9 @@ An endpoint is also quarantined if it flaps, that is, if its tunnels repeatedly 
 endpoint of a cell, or any endpoint of a cell without writers, is in outage mode instead. Its backoff is at most 2 s,
 no quarantine begins, and one that began earlier is ignored.
 
-A successful dial or probe (test connection) ends the backoff and the quarantine.
+A successful dial or probe ends the backoff and the quarantine.
 
-This module only keeps state; `TunnelPool` performs the dials. Times are the caller's monotonic seconds.
+This module only keeps state; `TunnelPool` performs the dials.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Replace a single writer (tunnel) without a gap in service.
+"""Replace a single writer without a gap in service.
 
 `dialing.Dialer` asks `Rotation` which writer to replace, and dials a new writer for it. The old writer is called the
 victim. `Replacements` tracks it through three phases:

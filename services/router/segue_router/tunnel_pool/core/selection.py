@@ -1,12 +1,10 @@
-"""Choose which of a worker's writers (tunnels) carries a new route. `TunnelPool.bind` asks once for each request.
+"""Choose which of a worker's writers carries a new route. `TunnelPool.bind` asks once for each request.
 
 The result is a ranking, so that the caller can try the next writer if a send queue is full. The writers are first split
 into levels by `Preference`. Within a level, routes fill one writer before they use the next, so the loads 10, 200, 300
 and 400 rank as 200, 10, 300, 400: first the writers below `FULL_LOAD`, busiest first, and then the full ones, least
 loaded first. The tokens of one decode step then travel in one frame, which matters because each frame costs as much to
 send and receive as dozens of tokens.
-
-A `record` is one writer. It is `serving` if it accepts new routes, and `degraded` if its tunnel reports poor health.
 """
 
 from __future__ import annotations

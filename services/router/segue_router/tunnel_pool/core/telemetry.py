@@ -1,11 +1,9 @@
 """An immutable snapshot of the tunnel pool's state, used by metrics, the GetPool RPC and tests.
 
-`take_snapshot` copies it out of the `PoolCore`. A writer is one tunnel, and a group (`CellFamily`) is the IPv4 or the
-IPv6 part of a cell. Fields that end in `_s` are durations in seconds.
+`take_snapshot` copies it out of the `PoolCore`. Fields that end in `_s` are durations in seconds.
 
 The catalog's endpoint map passes three stages: it is read, it is accepted once it is stable, and it is committed when a
-generation of writers for it becomes active. An endpoint is listed while it is in the accepted map, and drained if an
-operator has taken it out of use.
+generation of writers for it becomes active.
 """
 
 from __future__ import annotations
@@ -51,9 +49,9 @@ class EndpointView:
 
     key: EndpointKey
     cells: tuple[Cell, ...]
-    listed: bool
+    listed: bool  # Whether it is in the accepted map.
     vanished_s: float | None  # Time since the endpoint left the map; None while it is listed.
-    drained: bool
+    drained: bool  # Whether an operator has taken it out of use.
     floor: int  # The target number of writers.
     reason: FloorReason  # The rule that determined the floor.
     active: int  # Active writers.
