@@ -1,4 +1,4 @@
-"""The lengths of a model's chunks and tails, which are the two kinds of node in its hash chain.
+"""The lengths of a model's chunks and tails.
 
 This module must not import numpy, because the vLLM host imports it before it knows whether numpy is installed.
 

@@ -77,7 +77,7 @@ class NumericVariant:
 def weights(tensors: Iterable[TensorIdentity]) -> str:
     """Return the hex hash of a model's weight tensors, regardless of their order.
 
-    Unlike the glossary's weights hash, it does not cover `config.json`.
+    It is an input of both the fingerprint and the weights hash.
 
     Raises:
         IdentityError: If there are no tensors, a name repeats, or a hash or dimension is invalid.

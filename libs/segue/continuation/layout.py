@@ -5,10 +5,9 @@ A chunk is stored as one object per layer group. There are two kinds of group:
     LayerGroup    native engine   Layers with the same KV shape, dtype and attention window, stored as tensors.
     OpaqueGroup   vLLM engine     Layers with the same window, stored as vLLM's own pages (blocks) of bytes.
 
-The boundary is the number of prefix tokens to restore. For boundary P, a full-attention group needs positions [0, P),
-and a group with sliding window w needs only [max(0, P - w), P). Some models count the query token in their window and
-some do not, and w positions suffice for both. The state of a recurrent layer sums up all earlier tokens, so it counts
-as a window of one token.
+To restore a prefix up to boundary P, a full-attention group needs positions [0, P), and a group with sliding window w
+needs only [max(0, P - w), P). Some models count the query token in their window and some do not, and w positions
+suffice for both. The state of a recurrent layer sums up all earlier tokens, so it counts as a window of one token.
 
 For example, with chunks of 256 tokens and a window of 512, a restore of 1,024 tokens reads six objects:
 

@@ -4,10 +4,10 @@ An object is a safetensors file: a little-endian u64 header length, a JSON heade
 bytes, and the tensors without gaps. It holds one chunk of one layer group, in these tensors:
 
 - `tokens`: the token ids, int32 [tokens].
-- On the native engine, whose groups are `LayerGroup`s, `k.<layer>` and `v.<layer>`: C-order [tokens, kv_heads,
-  head_dim]. Keys are stored after the rotary embedding.
-- On the vLLM engine, `pages`: uint8 [pages, page_bytes]. These are vLLM's blocks byte for byte. Only vLLM can interpret
-  them, so their group is an `OpaqueGroup`. For recurrent state, only the chunk's last page is stored.
+- On the native engine, `k.<layer>` and `v.<layer>`: C-order [tokens, kv_heads, head_dim]. Keys are stored after the
+  rotary embedding.
+- On the vLLM engine, `pages`: uint8 [pages, page_bytes]. These are vLLM's blocks byte for byte. For recurrent
+  state, only the chunk's last page is stored.
 
 This is the header for a group that has only layer 0, with added line breaks and shortened hashes. The metadata is
 itself JSON, stored as a string. Each of `k.0` and `v.0` has 256 * 1 * 64 values of 4 bytes, or 65,536 bytes.

@@ -1,6 +1,6 @@
 """Write, open and verify stored KV cache objects in the caller's memory, without copying their tensors.
 
-Each of these functions returns an `ObjectView` of that memory:
+`object_format` describes an object's bytes. Each of these functions returns an `ObjectView` of that memory:
 
     begin_object   Writes the header and the token ids of a new object. The caller fills in the KV tensors.
     view_object    Checks only the header.
@@ -11,8 +11,6 @@ Because `open_object` compares the token ids themselves, it also refuses another
 expected one. A failed check raises an `ObjectError`, and the bytes must not be used.
 
 numpy has no bfloat16, so bfloat16 tensors are returned as uint16 arrays of their raw bits.
-An object is a safetensors file, whose layout is in `object_format`. A `TensorSlot` is the dtype, shape and position of
-one tensor in it.
 """
 
 from collections.abc import Callable

@@ -1,10 +1,9 @@
 """Immutable values that describe models, workers and stored KV cache chunks. They mirror `catalog.proto`.
 
-A record in the catalog is called a fact. A `Chunk` is the fact of a stored chunk. It has a `Receipt` for each layer
-group that is in the object store, and nothing but those receipts ever changes.
+A `Chunk` has a `Receipt` for each layer group that is in the object store, and nothing but those receipts ever changes.
 
 The workers that hold a chunk (its `Replica`s) change often, and only routers know them. They are therefore not part of
-the fact, and a `ChunkEntry` pairs the two.
+the `Chunk`, and a `ChunkEntry` pairs the two.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ The classes mirror `protos/segue/v1/{common,worker,router}.proto` field by field
 `wire.convert` then converts it. This file has three sections: the values that several messages contain, the messages
 between router and worker, and the messages between ingress and router.
 
-A request that meets no trouble causes these messages. Each message that a router sends to an ingress, other than a
-token run, is called a delivery.
+A request that meets no trouble causes these messages:
 
     ingress                    router                 worker
        |--- Submission --------->|--- Offer ----------->|
@@ -22,8 +21,6 @@ The time to first token is predicted once and measured twice:
     Candidate.ttft_ms       The router's prediction, which `AttemptReport` and `Served` repeat as `predicted_ttft_ms`.
     AttemptReport.ttft_ms   Measured by the router, from its offer until the first token arrives.
     Timings.ttft_ms         Measured by the worker, from its acceptance until it has the first token.
-
-`first_token_ms` is only the last part of that time: the step after the prefill.
 """
 
 from __future__ import annotations
@@ -60,7 +57,7 @@ QUANTUM_TOKENS = 1_024
 
 
 class WorkerProcess(NamedTuple):
-    """One run of a worker, from its start until it exits. It is a key in memory, and no message contains it."""
+    """One run of a worker, from its start until it exits. Messages carry its two fields separately."""
 
     worker: str
     epoch: int

@@ -4,8 +4,7 @@ The client never retries a refused or timed-out request, because only the caller
 whether a retry is worthwhile. Callers that do retry share `MAX_ATTEMPTS` and `RETRY_BACKOFF`.
 
 Requests go through the `minio` package, and through `minio_private` where its public API lacks a feature. Each runs
-inside `_typed_errors`, which turns any exception into a `StoreError`, whose `is_outage` tells whether a retry can help.
-"The store" is the S3 server.
+inside `_typed_errors`, which turns any exception into a `StoreError`.
 """
 
 from __future__ import annotations

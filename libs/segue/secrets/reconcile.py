@@ -7,9 +7,6 @@ first API key (`API_KEY`). Two rules keep them consistent:
    concurrent run has stored another value, that one is used, so all runs complete the same set.
 2. If a derived Secret exists without its source, it was made by other means, such as `segue secrets`. The source is
    then not generated, because it would not match.
-
-`definitions` lists the Secrets. `AUTHORITIES` has each CA's certificates `for_pods` and for people, `POD_SECRETS` the
-keys that pods need in each Secret, and `RANDOM_SECRETS` the sizes of the values that are only random bytes.
 """
 
 from __future__ import annotations

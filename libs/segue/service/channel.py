@@ -1,7 +1,6 @@
 """Open gRPC client channels with the cluster's TLS, keepalive and tracing options and its protocol version.
 
-Two wrappers can stand in for a channel. With TLS, a `ReloadingChannel` reconnects with a renewed certificate. For the
-catalog, a `FailoverChannel` probes its server's health, and moves to another replica if the probes fail.
+With TLS, the channel is a `ReloadingChannel`. The catalog's is a `FailoverChannel`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The base class of every service's settings, and the types that their fields use.
 
 A service subclasses `ServiceSettings`, with one pydantic field per setting. `settings_loader.load` fills the fields
-from flags, the environment and a TOML file. The field `shutdown_grace_s` of the router, for example, has the flag
-`--shutdown-grace-s` and the variable `SEGUE_ROUTER_SHUTDOWN_GRACE_S`. Two kinds of field are special:
+from flags, the environment and a TOML file. Two kinds of field are special:
 
 - A secret is a `SecretStr`. It has no flag, because other users of the machine can read a command line.
 - A table is a nested model or dataclass. It can be set only in the file, as a TOML table such as `[router.pool]`.

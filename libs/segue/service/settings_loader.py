@@ -8,8 +8,8 @@ The router's `shutdown_grace_s` can be set in these places, in order of preceden
 4. the key `shutdown_grace_s` in the config file's `[router]` table;
 5. the same key at the top of the file, again only for shared settings.
 
-A secret (a `SecretStr` field) has no flag. A table (a nested model or dataclass, such as `[router.pool]`) can be set
-only in the file. Unknown flags, keys and variables are errors, so that a typo cannot silently leave a default in place.
+`settings` describes the two exceptions, secrets and tables. Unknown flags, keys and variables are errors, so that a
+typo cannot silently leave a default in place.
 
 `load` reads each of the three sources, merges them, and lets pydantic validate the result. Every value keeps its
 origin, so that an error names the flag, variable or key that the operator must correct.

@@ -4,7 +4,7 @@ They connect ingress to router and router to worker, and both ends use the same 
 (a gRPC Attach stream) and carries one `Route` per request. Payloads are opaque bytes. A slow consumer never blocks the
 tunnel: its payloads are merged, and eventually only its route is dropped.
 
-- `tunnel`, `route`, `registry`: the public objects. The registry tracks the routes of many tunnels.
+- `tunnel`, `route`, `registry`: the public objects.
 - `writer`, `reader`: the sending and the receiving task of a tunnel.
 - `frames`, `sequence`: the wire format, sequence numbers and the send window.
 - `channel`: the bounded, merging buffer of a route.

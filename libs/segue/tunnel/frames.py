@@ -1,7 +1,8 @@
 """Encode and validate tunnel frames (`segue.v1.Frame`).
 
-An item is a payload and the `conn_id` of its route. The id `CONTROL` addresses the tunnel itself. Each kind of frame
-must have a certain shape:
+A payload is one message of a route, and an item is a payload with the `conn_id` of its route. The id `CONTROL`
+addresses the tunnel itself, whose payloads are messages such as heartbeats. Each kind of frame must have a certain
+shape:
 
     DATA         Any items, and then any closes, but not neither. A close is an item that ends its route or the tunnel.
     ACK          One CONTROL item of 8 bytes: the sequence number up to which frames have arrived.

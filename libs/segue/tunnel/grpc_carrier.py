@@ -1,8 +1,5 @@
 """Run tunnels over gRPC's bidirectional Attach streams, as client (`dial`) or server (`with_attach`).
 
-Attach is the streaming method of a router or worker that a peer calls to open a tunnel. `ClientCarrier` and
-`ServerCarrier` give the two ends of that call the `Carrier` interface, through which a `Tunnel` reads and writes.
-
 The streams carry raw bytes and bypass gRPC's serializers, so that a malformed frame closes the tunnel with a specific
 reason instead of failing inside gRPC. The wire format is the same as that of the generated stubs.
 

@@ -1,9 +1,5 @@
 """The receiving task of a tunnel: it validates frames and hands their payloads to routes.
 
-A data frame has payloads and then closes, each with the `conn_id` of a route. The id `CONTROL` stands for the tunnel
-itself, whose payloads are messages such as heartbeats. The other frames are acknowledgements, which free the send
-window of the writer task, and pings and pongs.
-
 The reader never waits for a consumer. If a route's buffer refuses a payload, that route is dropped and the others
 continue.
 

@@ -1,4 +1,4 @@
-"""Track which routes (requests) are bound to which tunnels, and clean up after every route exactly once.
+"""Track which routes are bound to which tunnels, and clean up after every route exactly once.
 
 A route goes through these steps:
 

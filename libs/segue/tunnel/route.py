@@ -10,8 +10,7 @@ All routes of a tunnel share one send queue. The two send methods differ in what
 - `post` keeps the payload in the route's buffer `outbound`, from which the writer task takes it later. Token streams
   use it.
 
-Each buffer is a `Channel`, which merges payloads as it fills up. The route is dropped if a buffer is full all the same
-(OVERFLOW), or has been nearly full for too long (EXPIRED).
+Each buffer is a `Channel`. The route is dropped if one of them refuses a payload.
 
 Payloads that arrived before the peer closed the route, or before the tunnel was lost, can still be read. The reason
 for the close follows them, and only DONE means that the stream is complete.

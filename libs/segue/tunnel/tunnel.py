@@ -1,14 +1,10 @@
 """A tunnel: one long-lived stream to a peer that carries many short-lived routes, one per request.
 
 Both ends use this class. The dialing end opens routes with increasing ids (`conn_id`), and the accepting end treats a
-payload with a new highest id as a new route.
-
-A payload is one message of a route, and a close is the message that ends a route. Control messages, such as heartbeats,
-belong to no route and use the id `CONTROL`. A close with that id ends the tunnel. Messages cross the stream in batches,
-called frames.
+payload with a new highest id as a new route. `frames` describes what crosses the stream.
 
 `Tunnel.run` owns three tasks: the reader, the writer task, and a monitor. The monitor pings the peer. It also drops a
-route if its `inbound` or `outbound` buffer has stayed nearly full (congested) for too long.
+route whose buffer has been congested for too long.
 
 A tunnel ends in three steps:
 

@@ -1,15 +1,11 @@
 """The writer task of a tunnel and its bounded send queue, which settings and errors also call the command channel.
 
-A payload is one message of a route, and a close is the message that ends a route. An `Item` is either of them together
-with the route's id, `conn_id`. The id `CONTROL` stands for the tunnel itself.
-
 Senders enqueue items without waiting. The task packs as many as fit into one data frame, so frames grow with load. If
 route 7 sends twice and closes, and route 9 sends once, during the previous write, the next frame is:
 
     DATA   seq 42   items [(7, b"a"), (7, b"b"), (9, b"x")]   closes [(7, <reason>)]
 
-Data frames wait for the send window, which limits the frames that the peer has not acknowledged. Pongs, pings and
-acknowledgements do not wait, and go first.
+Data frames wait for the send window. Pongs, pings and acknowledgements do not wait, and go first.
 
 If the queue is full, `Route.post` leaves payloads in the route's own buffer, `outbound`, and the route is "blocked":
 

@@ -1,7 +1,7 @@
 """Encodes and decodes the payloads of tunnels: router to worker (`TunnelCodec`) and ingress to router (`AttachCodec`).
 
-A payload is an envelope, `TunnelMessage` or `AttachMessage`, whose oneof holds one message. A router's answers to an
-ingress, other than token runs, are called deliveries, and are wrapped in a further envelope, `Delivery`.
+A payload is an envelope, `TunnelMessage` or `AttachMessage`, whose oneof holds one message. Deliveries are wrapped in a
+further envelope, `Delivery`.
 
 Invalid bytes raise `WireError`. A message of an unknown type decodes to `UnknownMessage` instead, so that different
 versions can share a tunnel during a rollout. An offer or submission with an unknown field raises

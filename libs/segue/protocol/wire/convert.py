@@ -8,13 +8,6 @@ such as a tensor, therefore raises `LocalOnlyError` and never reaches the wire.
 
 Decoding tolerates messages from a newer release: an unknown enum number becomes a fallback member, and an unknown field
 is dropped. A request must not lose a field silently, so check it with `unknown_field`.
-
-The loops read these tables, which the end of this file computes at import:
-
-    _FIELDS                 The `_Conversion` and the item type of each field, by dataclass and field name.
-    _FIELDS_BY_DESCRIPTOR   The same, preceded by the field's name, by protobuf field descriptor.
-    _UNSET                  The value that an unset protobuf field decodes to, by dataclass and field name.
-    _FLAT_CLASSES           The dataclasses without nested or repeated fields.
 """
 
 from __future__ import annotations
@@ -289,11 +282,16 @@ def _unset_values(cls: type) -> dict[str, Any]:
 
 
 # These tables are computed once, because inspecting the types for every message would be slow.
+
+# The `_Conversion` and the item type of each field, by dataclass and field name.
 _FIELDS = {cls: _describe_fields(cls) for cls in PROTOS}
+# The value that an unset protobuf field decodes to, by dataclass and field name.
 _UNSET = {cls: _unset_values(cls) for cls in PROTOS}
+# The dataclasses without nested or repeated fields.
 _FLAT_CLASSES = {
     cls for cls in PROTOS if all(conversion in ("scalar", "enum") for conversion, _ in _FIELDS[cls].values())
 }
+# The entries of `_FIELDS`, each preceded by the field's name, by protobuf field descriptor.
 _FIELDS_BY_DESCRIPTOR = {
     descriptor: (descriptor.name, *_FIELDS[cls][descriptor.name])
     for cls, proto in PROTOS.items()

@@ -1,7 +1,6 @@
 """Authorize each call by the role in the client's certificate, which the TLS handshake has already verified.
 
-`ALLOWED_ROLES` lists the roles that may call each method. The read-only role `viewer` also gets its responses without
-the fields in `HIDDEN_FROM_VIEWERS`. In this module, `continuation` is gRPC's name for the next interceptor.
+The rules are in `segue.service.access`.
 """
 
 from __future__ import annotations
