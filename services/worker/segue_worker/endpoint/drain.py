@@ -8,7 +8,7 @@ SIGTERM and the `Drain` RPC both call `Drainer.drain`. It takes these steps:
     5 s         Cancel the remaining requests, which routers resume as soon as they can.
     2.5 s       Stop uploading and leave the catalog, so that the process can close its resources.
 
-The code expresses these times in margins. One margin is 2.5 s, or a tenth of the grace period if that is less.
+If the grace period is shorter than 25 s, these times shrink in proportion.
 
 The drain ends early when no request or upload is left, no next turn is expected, and peers have stopped fetching KV
 cache or have had `_MAX_PEER_WAIT_S` for it. The engine, heartbeats and the peer port work until the drain ends.
@@ -37,14 +37,31 @@ _MAX_PEER_WAIT_S = 20.0
 """The longest wait for peers after the uploads. In a busy fleet, they may never stop fetching from a large cache."""
 _MIN_DEREGISTER_S = 1.0
 _POLL_S = 0.01
+_MAX_SHUTDOWN_S = 2.5
+"""The last tenth of the grace period is kept for closing the process, but no more than this."""
 
-_MAX_MARGIN_S = 2.5
-"""The margin is the end of the grace period that is kept for closing the process: a tenth of it, up to this."""
-# Each step must end this many margins before the deadline.
-_REQUESTS_END = 2.0
-_UPLOADS_END = 1.0
-_UPLOADS_ABORT = 0.8  # The uploads are cancelled if they have not stopped by themselves.
-_DEREGISTRATION_END = 0.5
+
+@dataclass(frozen=True, slots=True)
+class _Schedule:
+    """When each step of a drain must end, in monotonic seconds."""
+
+    cancel_requests_at: float
+    stop_uploads_at: float
+    abort_uploads_at: float  # The uploads are cancelled if they have not stopped by themselves.
+    deregister_by: float
+    deadline: float
+
+    @classmethod
+    def starting_now(cls, grace_s: float) -> _Schedule:
+        deadline = time.monotonic() + grace_s
+        shutdown_s = min(_MAX_SHUTDOWN_S, grace_s / 10)
+        return cls(
+            cancel_requests_at=deadline - 2 * shutdown_s,
+            stop_uploads_at=deadline - shutdown_s,
+            abort_uploads_at=deadline - 0.8 * shutdown_s,
+            deregister_by=deadline - 0.5 * shutdown_s,
+            deadline=deadline,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,11 +112,8 @@ class Drainer:
         self._default_grace_s = default_grace_s
         self._on_start = on_start
         self._task: asyncio.Task[DrainResult] | None = None
-        self._margin_s = _MAX_MARGIN_S
-
-        # These times are monotonic seconds.
-        self._deadline = math.inf
-        self._last_request = -math.inf
+        self._schedule = _Schedule.starting_now(grace_s=math.inf)
+        self._last_request = -math.inf  # In monotonic seconds.
 
     async def drain(self, grace_s: float | None = None) -> DrainResult:
         """Start the drain, or wait for the one already started. The earliest deadline of all callers applies.
@@ -108,10 +122,9 @@ class Drainer:
         """
         if grace_s is None:
             grace_s = self._default_grace_s if self._task is None else math.inf
-        deadline = time.monotonic() + grace_s
-        if deadline < self._deadline:
-            self._deadline = deadline
-            self._margin_s = min(_MAX_MARGIN_S, grace_s / 10)
+        schedule = _Schedule.starting_now(grace_s)
+        if schedule.deadline < self._schedule.deadline:
+            self._schedule = schedule
             log.info("draining", grace_s=round(grace_s, 1), assignments=len(self._interpreter.machine))
 
         if self._task is None:
@@ -132,16 +145,18 @@ class Drainer:
             await self._on_start()
 
         # Let the requests finish or move, and cancel the rest.
-        await self._wait(self._requests_have_left, _REQUESTS_END)
+        await self._wait(self._requests_have_left, until=lambda: self._schedule.cancel_requests_at)
         cancelled = self._interpreter.expire_drain()
 
         # Releasing an assignment queues its last checkpoints, so the flush comes after the last release.
-        await self._wait(lambda: len(self._interpreter.machine) == 0, _UPLOADS_END)  # No assignment is left.
+        await self._wait(lambda: len(self._interpreter.machine) == 0, until=lambda: self._schedule.stop_uploads_at)
         unpublished = await self._flush()
 
         leave_at = time.monotonic() + _MAX_PEER_WAIT_S
-        await self._wait(lambda: self._peers_have_left(started_at) or time.monotonic() >= leave_at, _UPLOADS_END)
-        await self._registration.deregister(max(_MIN_DEREGISTER_S, self._seconds_until(_DEREGISTRATION_END)))
+        await self._wait(
+            lambda: self._peers_have_left(started_at), until=lambda: min(leave_at, self._schedule.stop_uploads_at)
+        )
+        await self._registration.deregister(max(_MIN_DEREGISTER_S, _seconds_until(self._schedule.deregister_by)))
         log.info("drained", cancelled=cancelled, unpublished=unpublished)
         return DrainResult(cancelled, unpublished)
 
@@ -165,20 +180,21 @@ class Drainer:
     async def _flush(self) -> int:
         """Upload for as long as the deadline allows, and return the number of chunks that are not durable."""
         async with asyncio.TaskGroup() as tasks:
-            flush = tasks.create_task(self._checkpointer.drain(self._seconds_until(_UPLOADS_END)), name="flush")
-            if await self._wait(flush.done, _UPLOADS_ABORT):
+            timeout_s = _seconds_until(self._schedule.stop_uploads_at)
+            flush = tasks.create_task(self._checkpointer.drain(timeout_s), name="flush")
+            if await self._wait(flush.done, until=lambda: self._schedule.abort_uploads_at):
                 return flush.result()
             flush.cancel()  # A later caller has brought the deadline forward.
         return self._checkpointer.pending
 
-    def _seconds_until(self, margins: float) -> float:
-        """Return the time until only this many margins are left of the grace period, or 0 if that has passed."""
-        return max(0.0, self._deadline - margins * self._margin_s - time.monotonic())
-
-    async def _wait(self, condition: Callable[[], bool], margins: float) -> bool:
-        """Return True once `condition` holds, or False when only this many margins are left of the grace period."""
+    async def _wait(self, condition: Callable[[], bool], until: Callable[[], float]) -> bool:
+        """Return True once `condition` holds, or False at the time `until`, which a later caller can bring forward."""
         while not condition():
-            if not self._seconds_until(margins):
+            if time.monotonic() >= until():
                 return False
             await asyncio.sleep(_POLL_S)
         return True
+
+
+def _seconds_until(moment: float) -> float:
+    return max(0.0, moment - time.monotonic())

@@ -1,14 +1,11 @@
 """Sends heartbeats, which report the worker's load, costs and cached prefixes, to every connected router.
 
-`observer.Observer` builds each heartbeat, and this module decides when and where it goes. `attach` reports the tunnels
-and their control messages, and the `interpreter` asks for early heartbeats.
+`observer` builds each heartbeat, and this module decides when and where it goes.
 
 A router opens several tunnels, and elects one of them to carry its heartbeats. It numbers its elections with a term,
 and the highest term wins. A router without an elected tunnel gets no heartbeats.
 
-The first heartbeat has a snapshot of the prefixes on the device, and later ones carry only changes. The RAM and SSD
-tiers hold too much for a snapshot, so their listing is paginated over several heartbeats. A `ResidencyCursor` marks how
-much a router has been told, and the observer reports the changes since a cursor.
+The first heartbeat has a snapshot of the cached prefixes, and later ones carry only the changes.
 
 Heartbeats are numbered per router without gaps, so the router can detect a lost heartbeat and request a new snapshot.
 The last heartbeats on a closing tunnel are often lost, so an election names the heartbeat from which to continue:
@@ -43,7 +40,7 @@ _SILENT_ENGINE_INTERVAL_S = 0.25
 """The interval while the engine is silent, so that routers learn in time how long that has lasted."""
 _DEBOUNCE_S = 0.03
 """The delay of an early heartbeat, within which further changes share it."""
-_PAGE_INTERVALS = 0.85
+_MIN_LISTING_GAP_FRACTION = 0.85
 """The least time between two pages of the RAM and SSD listing, as a fraction of the heartbeat interval.
 
 Every regular heartbeat can thus carry a page, but early ones add few, so a busy fleet does not flood a new router.
@@ -226,5 +223,5 @@ class HeartbeatSender:
         stream.cursors.pop(heartbeat.sequence - _MAX_REMEMBERED_CURSORS, None)
         stream.may_be_waiting = self._is_short_of_capacity(heartbeat.load)
         if next_page:
-            stream.next_page_at = now + self.interval_s * _PAGE_INTERVALS
+            stream.next_page_at = now + self.interval_s * _MIN_LISTING_GAP_FRACTION
         self._highest_sequence = max(self._highest_sequence, heartbeat.sequence)

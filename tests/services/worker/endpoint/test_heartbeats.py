@@ -203,7 +203,7 @@ async def test_a_listing_is_paced_and_goes_on_after_an_election() -> None:
 
     async with running(heartbeat_s=600) as worker, connect(worker, "a") as old, connect(worker, "a") as new:
         worker.storage.journal = journal
-        with patch("segue_worker.endpoint.heartbeats._PAGE_INTERVALS", 0):
+        with patch("segue_worker.endpoint.heartbeats._MIN_LISTING_GAP_FRACTION", 0):
             old.elect(term=1)
             assert listed(await old.next_heartbeat()) == ListingPage(is_first=True, chunks={4, 3})
         new.elect(term=2, sequence=1)
