@@ -65,14 +65,14 @@ def _check_prefix_cache(cache: PrefixCache, sequences: Collection[CachedSequence
     expected_pages: dict[str, dict[int, CachedSequence]] = {}
     expected_turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
     for sequence in sequences:
-        for index in sequence.indexed_pages:
-            prefix_hash = sequence.page_hashes[index]
+        for index in sequence.indexed.pages:
+            prefix_hash = sequence.indexed.page_hashes[index]
             end = (index + 1) * cache._sizes.page
             expected_pages.setdefault(prefix_hash, {})[sequence.id] = sequence
             wrong_hash = end % cache._sizes.chunk == 0 and cache._last_chunk_hash(sequence, end) != prefix_hash
             if wrong_hash or not cache._can_start_at(sequence, end):
                 yield f"sequence {sequence.id} is indexed at {end} but cannot be continued there"
-        for end in sequence.turn_ends:
+        for end in sequence.indexed.turn_ends:
             expected_turn_ends.setdefault(cache._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
             if not cache._can_start_at(sequence, end):
                 yield f"sequence {sequence.id} has a turn end at {end} but cannot be continued there"

@@ -1,7 +1,6 @@
 """Page allocation and prefix caching for a paged KV cache. This is bookkeeping only: it has no tensors and no I/O.
 
-Each layer group has its own pages and page tables. An assignment holds a reservation of pages, with which it extends
-one `sequence.CachedSequence`. The sequence outlives the requests that computed it. `pool` draws the layout.
+`pool` draws the layout, and `sequence` has its records.
 
 `pool.PagePool` is the entry point and holds the only lock. It is built from these modules:
     admission: Finds a request's cached prefix and reserves its pages, using `sizing`.

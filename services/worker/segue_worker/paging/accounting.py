@@ -1,10 +1,5 @@
 """The page pool's state, and the edits to page tables that keep its reference counts right.
 
-`pool`, `admission`, `evictor` and `restore` change page tables through `PageAccounting`. A cached sequence has one page
-table per layer group, and its `end` is its number of computed tokens. A reservation belongs to the request that is
-extending a sequence, which may compute up to `max_end` tokens. A branch is a new sequence that shares the pages of
-another one's prefix.
-
 A full-attention group maps all of a reservation's pages at once. A sliding-window group keeps them as spares, which are
 reserved but in no page table, and maps them step by step. When the spares run out, it recycles a page that has left the
 window as a new spare:
@@ -15,13 +10,7 @@ window as a new spare:
                                 ^           ^
                            first_mapped    end of the computed tokens
 
-A page is freed when no page table maps it and no copy has it pinned. Each layer group's `PageAllocator` keeps these
-values for every page:
-
-    refs             the page tables that map it
-    protected_refs   those of the tables whose sequence is in use. Without any, a mapped page counts as evictable.
-    pins             the checkpoints and copy-on-write operations that are reading it
-    states           FREE, RESERVED (empty), LOADING (being restored), RESIDENT (valid), or EVICTING (given up)
+A page is freed when no page table maps it and no copy has it pinned.
 
 Three methods take pages out of a table: `unmap` clears one entry, `truncate` cuts off the end, and `trim_window` clears
 the start. They do not update the prefix cache. After changing a sequence, the caller makes the call that fits:
@@ -192,7 +181,7 @@ class PageAccounting:
             self.evict(sequence, EvictionReason.PURGE)
             return
         sequence.purged = True
-        sequence.pending_checkpoints.clear()
+        sequence.checkpoints.pending.clear()
         self.prefix_cache.remove(sequence)
 
     # --- Updating the prefix cache and the evictable page counts ---
@@ -203,10 +192,7 @@ class PageAccounting:
         self.update_protection(sequence)
 
     def update_protection(self, sequence: CachedSequence) -> None:
-        """Update the evictable page counts if a sequence has come into use or become idle.
-
-        `sequence.in_use` says whether a request needs it now. `sequence.protected` is the value last counted.
-        """
+        """Update the evictable page counts if a sequence has come into use or become idle."""
         if sequence.protected == sequence.in_use:
             return
         sequence.protected = sequence.in_use
@@ -221,7 +207,7 @@ class PageAccounting:
             sequence.chunk_hashes.append(node_hash(sequence.parent_hash(index), tokens))
         # A page can be hashed only once the engine has reported its token ids, which may lag behind `end`.
         hashable_pages = sequence.known_end // self.sizes.page
-        if hashable_pages > sequence.indexed_pages.stop:
+        if hashable_pages > sequence.indexed.pages.stop:
             self.prefix_cache.update(sequence)
 
     def index_running_sequences(self) -> None:
@@ -265,13 +251,14 @@ class PageAccounting:
 
         sequence.end = match.end
         reservation.cached_tokens = match.end
-        sequence.page_hashes = source.page_hashes[:full_pages]
+        sequence.indexed.page_hashes = source.indexed.page_hashes[:full_pages]
 
-        # The shared chunks need no second checkpoint, so the branch inherits how far its source was handed to the
-        # checkpointer (`announced_end`) and stored (`durable_end`). Its own values are higher if it has restored more.
-        announced_by_source = min(source.announced_end, self.sizes.chunk_start(match.end))
-        sequence.announced_end = max(sequence.announced_end, announced_by_source)
-        sequence.durable_end = max(sequence.durable_end, min(source.durable_end, match.end))
+        # The shared chunks need no second checkpoint, so the branch inherits its source's progress. Its own values are
+        # higher if it has restored more.
+        own = sequence.checkpoints
+        announced_by_source = min(source.checkpoints.announced_end, self.sizes.chunk_start(match.end))
+        own.announced_end = max(own.announced_end, announced_by_source)
+        own.durable_end = max(own.durable_end, min(source.checkpoints.durable_end, match.end))
 
     def first_shared_page(self, match: Match, group_id: int) -> int:
         """Return the first page table index that a branch at `match` shares with its source."""
@@ -392,5 +379,5 @@ class PageAccounting:
         page = self.sizes.page
         has_prompt_window = sequence.first_mapped[group_id] <= window_start(window, sequence.prompt_end) // page
         next_turn_start = min(sequence.prompt_end, sequence.end) if has_prompt_window else sequence.end
-        first_pending_start = min(sequence.pending_checkpoints.keys(), default=sequence.end)
+        first_pending_start = min(sequence.checkpoints.pending.keys(), default=sequence.end)
         return min(self.sizes.first_kept_page(window, next_turn_start), first_pending_start // page)

@@ -1,9 +1,8 @@
 """Admit a request to the KV cache: match its prefix, evict if necessary, and reserve all its pages or none.
 
-`pool.PagePool` calls this module. A request extends one cached sequence, which is a list of tokens with a page table
-per layer group. If an idle sequence ends exactly where the request's cached prefix ends, the request extends it in
-place. Otherwise the request branches: it gets a new sequence, which shares the prefix's full pages with the source
-sequence and copies a partial last page (copy-on-write). With 16 tokens per page, and a cached prefix of 40 tokens:
+If an idle sequence ends exactly where the request's cached prefix ends, the request extends it in place. Otherwise the
+request branches: it gets a new sequence, which shares the prefix's full pages with the source sequence and copies a
+partial last page (copy-on-write). With 16 tokens per page, and a cached prefix of 40 tokens:
 
     positions         0-15    16-31   32-47   48-63
     source          |   0   |   1   |   2   |             it has 40 tokens
@@ -11,21 +10,11 @@ sequence and copies a partial last page (copy-on-write). With 16 tokens per page
     branch          |   0   |   1   |   3   |   4   |     if it is running: page 3 starts as a copy of page 2
                     |    shared     |  own pages    |
 
-A request never runs out of pages within its reservation, which covers the positions below `max_end`. A full-attention
-group has a page for each of them. A sliding-window group has fewer: it keeps `spare` pages outside its table, and
-recycles the pages that leave its window for its next tokens. A page that a branch shares cannot be recycled. So a
-branch from a running request reserves replacement pages, and adds them to that request's spares.
+A request never runs out of pages within its reservation. A sliding-window group relies for that on recycling the pages
+that leave its window (see `accounting`), but a page that a branch shares cannot be recycled. So a branch from a running
+request reserves replacement pages, and adds them to that request's spares.
 
 A longer prefix may become cached while a request is queued. `switch_to_longer_prefix` then makes it branch from that.
-
-The code uses these names from `prefix_cache` and `sequence`:
-
-    Match                        a cached prefix: the first `match.end` tokens of `match.sequence`
-    sequence.end                 the number of computed tokens
-    sequence.reservation         the request that is extending the sequence, or None
-    sequence.first_mapped        for each layer group, the table index below which pages have left the window
-    sequence.purged              its tenant was purged, so no other request may use it
-    reservation.first_own_page   the first table index that the request fills from its own pages
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """The cached prefixes that a worker advertises to routers. Every engine follows these rules.
 
-An engine keeps its prefixes in an `AdvertisedPrefixes`, and each heartbeat reads the changes since the previous one.
-
 An engine can reuse a prefix at any page, but each router keeps an entry for every advertised prefix of every worker.
 A worker therefore advertises only the positions at which a later prompt is likely to continue:
 

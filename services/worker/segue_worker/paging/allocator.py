@@ -1,12 +1,10 @@
 """The free list, states and reference counts of one layer group's KV cache pages.
 
-`accounting.PageAccounting` has one allocator per layer group, and updates it whenever it edits a page table. A page
-normally goes through these states:
+A page normally goes through these states:
 
     FREE --> RESERVED --> [LOADING] --> RESIDENT --> EVICTING --> FREE
 
-Page tables belong to cached token sequences, and several tables can share a page. A page stays RESIDENT after its
-request has ended. It is evictable while only idle sequences map it, which are those that no request uses.
+A page stays RESIDENT after its request has ended. It is evictable while only idle sequences map it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The eviction policy of the device's KV cache: which cached sequences lose their pages first.
 
-`evictor` evicts idle sequences in this order when a request needs pages. A sequence's score is `idle time * pages
-held / time to restore or recompute it`. Large and long-idle sequences go first, and so do stored ones, because
-restoring is usually cheaper than prefill.
+A sequence's score is `idle time * pages held / time to restore or recompute it`. Large and long-idle sequences go
+first, and so do stored ones, because restoring is usually cheaper than prefill.
 """
 
 from __future__ import annotations
@@ -42,10 +41,8 @@ def eviction_order(
     """Sort sequences by descending score. On a tie the older one comes first, which keeps eviction deterministic."""
 
     def score(sequence: CachedSequence) -> float:
-        # A sequence has one page table per layer group. Entries below `first_mapped` have left a sliding window.
         pages = sum(len(table) - first for table, first in zip(sequence.tables, sequence.first_mapped, strict=True))
         idle_s = max(0.0, now_s - sequence.last_used_s) + 1e-3  # Never 0, so that size and cost still count.
-        # `end` is the number of computed tokens, and the first `durable_end` of them are stored.
-        return idle_s * pages / max(1e-9, reload_cost(sequence.end, sequence.durable_end))
+        return idle_s * pages / max(1e-9, reload_cost(sequence.end, sequence.checkpoints.durable_end))
 
     return sorted(sequences, key=lambda sequence: (-score(sequence), sequence.id))

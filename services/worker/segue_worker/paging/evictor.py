@@ -1,12 +1,9 @@
 """Free enough KV cache pages for a request, or else evict nothing.
 
-`admission` calls `Evictor.evict_until_free` before it allocates pages. Cached sequences share pages, so the number that
-an eviction frees depends on the evictions before it. The evictor therefore first simulates evictions on a copy of the
-reference counts, and carries them out only if they free enough.
+Cached sequences share pages, so the number that an eviction frees depends on the evictions before it. The evictor
+therefore first simulates evictions on a copy of the reference counts, and carries them out only if they free enough.
 
-A sequence is idle unless it is `in_use`, which means that a request extends it or has yet to copy one of its pages. Its
-`pending_checkpoints` are computed ranges that are not stored yet, and that an eviction would lose. Pages are taken in
-this order:
+An eviction loses the pending checkpoints of its pages, so pages are taken in this order:
 
 1. Idle sequences without pending checkpoints.
 2. Pages that have left a sliding window, and are kept only for a pending checkpoint.
@@ -106,17 +103,17 @@ class Evictor:
         idle = eviction_order((sequence for sequence in sequences if not sequence.in_use), now_s, self._reload_cost)
 
         for sequence in idle:
-            if not sequence.pending_checkpoints:
+            if not sequence.checkpoints.pending:
                 yield _EvictSequence(sequence, EvictionReason.CAPACITY)
 
         short_groups = [group_id for group_id in self._accounting.window_group_ids if missing[group_id] > 0]
         for sequence in sequences:
-            if sequence.pending_checkpoints and sequence.reservation is None:
+            if sequence.checkpoints.pending and sequence.reservation is None:
                 for group_id in short_groups:
                     yield _TrimWindow(sequence, group_id)
 
         for sequence in idle:
-            if sequence.pending_checkpoints:
+            if sequence.checkpoints.pending:
                 yield _EvictSequence(sequence, EvictionReason.PRESSURE)
 
     def _simulate(

@@ -1,15 +1,13 @@
 """Find an earlier request that is about to compute a prefix which a queued request also needs.
 
 The earlier request is the leader. If the queued request, its follower, waits until the leader has computed their common
-prefix, it can share those pages instead of prefilling them again. `pool.PagePool.follow_leader` calls this module, and
-the engine does the waiting.
+prefix, it can share those pages instead of prefilling them again. The engine does the waiting.
 
 A leader must share at least one whole chunk more than the follower has already. The common prefix is then extended by
 whole pages. For example, if two prompts of 1,000 tokens agree in their first 600, they share two chunks of 256 tokens
 and five more pages of 16, so the follower waits for 592 tokens.
 
-Each request extends a `CachedSequence`, whose `tokens` begin with the prompt and whose `end` is the number of computed
-tokens. A request must compute its prompt's last token itself, to get its logits.
+A request must compute its prompt's last token itself, to get its logits.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The page pool: the thread-safe entry point to KV cache allocation and prefix caching.
 
 The native and echo engines keep their page bookkeeping here. The pool hands out page ids, and never touches tensors.
-An engine's step loop is the code that runs its forward passes, which are called steps.
 
 Each layer group has its own pages. A `CachedSequence` is a list of tokens with one page table per layer group. An
 assignment holds a `Reservation`, with which it extends one sequence. Afterwards the sequence stays cached until it is
@@ -16,28 +15,6 @@ evicted. Sequences with a common prefix share its full pages. With 16 tokens per
     pages 3, 4     resident
     page 5         reserved for B's next tokens
     pages 6, ...   free
-
-A request extends an idle sequence in place if its cached prefix is that whole sequence. Otherwise it gets a new one.
-If the prefix ends inside a page, the new sequence gets a copy of that page to write into (copy-on-write).
-These attributes of a sequence decide what the pool does:
-
-    namespace            its model, tenant and cache salt; only sequences of one namespace share pages
-    end                  the number of computed tokens
-    known_end            `end`, less the tokens whose ids the step loop has not reported yet
-    first_mapped         for each layer group, the table index below which pages have left the sliding window
-    in_use               a request extends the sequence or has yet to copy a page of it, so it cannot be evicted
-    protected            its pages are not counted as evictable; updating its protection sets this to `in_use`
-    purged               its tenant was purged, so it is hidden from other requests and from checkpoints
-    announced_end        the end of the full chunks that have been announced (see below) or restored
-    announced_tail_end   the same for tails
-    durable_end          the end of the prefix that is known to be stored, which makes eviction cheaper
-
-`PageAccounting` holds the sequences, reservations and pages. A reservation's spare pages are those that are in no page
-table yet. A method that changes a sequence also brings the prefix cache up to date:
-
-    after new tokens                 index_new_tokens
-    after a sliding window's move    _prefix_cache.update
-    after other page table changes   update_index_and_protection, which also covers a change of `in_use`
 
 One assignment makes these calls:
 
@@ -382,9 +359,9 @@ class PagePool:
             sequence = self._sequence_of_pending(token_range)
             if sequence is None:
                 return
-            del sequence.pending_checkpoints[token_range.start]
+            del sequence.checkpoints.pending[token_range.start]
             if durable:
-                sequence.durable_end = max(sequence.durable_end, token_range.end)
+                sequence.checkpoints.durable_end = max(sequence.checkpoints.durable_end, token_range.end)
             if sequence.reservation is None:
                 self._accounting.trim_idle_sequence(sequence)
             self._accounting.update_index_and_protection(sequence)
@@ -400,43 +377,44 @@ class PagePool:
             sequence = self._accounting.sequences.get(last.sequence_id)
             if sequence is None or sequence.purged:
                 return []
-            is_replaced = sequence.pending_checkpoints.get(last.start, last) != last
+            is_replaced = sequence.checkpoints.pending.get(last.start, last) != last
             if is_replaced:
                 return []
 
-            sequence.durable_end = 0  # It is unknown which of the earlier chunks are missing.
+            sequence.checkpoints.durable_end = 0  # It is unknown which of the earlier chunks are missing.
             chunk = self.sizes.chunk
             # If `last` is [512, 560), these are the hashes of [0, 256), [256, 512) and [512, 560).
             hashes = (*sequence.chunk_hashes[: last.start // chunk], last.hash)
             return [
                 self._announce(sequence, last.assignment, start, min(start + chunk, last.end))
                 for start, range_hash in zip(range(0, last.end, chunk), hashes, strict=True)
-                if start not in sequence.pending_checkpoints and range_hash not in skip
+                if start not in sequence.checkpoints.pending and range_hash not in skip
             ]
 
     def _sequence_of_pending(self, token_range: CheckpointRange) -> CachedSequence | None:
         """Return the range's sequence if the range is still pending, or else None."""
         sequence = self._accounting.sequences.get(token_range.sequence_id)
-        return sequence if sequence and sequence.pending_checkpoints.get(token_range.start) == token_range else None
+        return sequence if sequence and sequence.checkpoints.pending.get(token_range.start) == token_range else None
 
     def _announce_chunks(self, sequence: CachedSequence, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
         """Announce the full chunks that have been computed since the last call."""
+        progress = sequence.checkpoints
         ranges = []
-        while not sequence.purged and sequence.announced_end + self.sizes.chunk <= sequence.known_end:
-            end = sequence.announced_end + self.sizes.chunk
-            ranges.append(self._announce(sequence, assignment, sequence.announced_end, end))
-            sequence.announced_end = end
+        while not sequence.purged and progress.announced_end + self.sizes.chunk <= sequence.known_end:
+            end = progress.announced_end + self.sizes.chunk
+            ranges.append(self._announce(sequence, assignment, progress.announced_end, end))
+            progress.announced_end = end
         return tuple(ranges)
 
     def _announce_tail(self, sequence: CachedSequence, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
         """Announce the sequence's final partial chunk, unless it is too short or was announced before."""
         start = self.sizes.chunk_start(sequence.end)
         end = sequence.end // TAIL_TOKENS * TAIL_TOKENS
-        has_new_tokens = end > max(start, sequence.announced_tail_end)
-        follows_announced_chunks = start == sequence.announced_end
+        has_new_tokens = end > max(start, sequence.checkpoints.announced_tail_end)
+        follows_announced_chunks = start == sequence.checkpoints.announced_end
         if not (has_new_tokens and follows_announced_chunks):
             return ()
-        sequence.announced_tail_end = end
+        sequence.checkpoints.announced_tail_end = end
         return (self._announce(sequence, assignment, start, end),)
 
     def _announce(self, sequence: CachedSequence, assignment: AssignmentId, start: int, end: int) -> CheckpointRange:
@@ -445,7 +423,7 @@ class PagePool:
         is_tail = end - start < self.sizes.chunk
         parent = sequence.parent_hash(index)
         tokens = TokenIds(sequence.tokens[start:end])
-        sequence.pending_checkpoints[start] = CheckpointRange(
+        sequence.checkpoints.pending[start] = CheckpointRange(
             sequence_id=sequence.id,
             assignment=assignment,
             fingerprint=sequence.namespace.fingerprint,
@@ -458,7 +436,7 @@ class PagePool:
             tokens=tokens,
             sequence_tokens=len(sequence.tokens),
         )
-        return sequence.pending_checkpoints[start]
+        return sequence.checkpoints.pending[start]
 
     # --- Observation ---
 

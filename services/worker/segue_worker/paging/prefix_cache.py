@@ -1,7 +1,7 @@
 """Find the longest prefix of a prompt that is cached on the device.
 
-`admission` calls `find`, and `accounting` updates the index whenever a cached sequence changes. A request can start
-from a sequence at two kinds of position, provided that every sliding window before that position is still mapped:
+A request can start from a sequence at two kinds of position, provided that every sliding window before that position is
+still mapped:
 
 - A page boundary. Its key is the hash that a stored chunk ending there would have, which covers the model and tenant.
 - The end of a turn, where an earlier request on the sequence ended, so that the conversation's next turn recomputes
@@ -26,17 +26,7 @@ the entries that lead from page hashes to those spans. With 16 pages per chunk, 
 
 A lookup goes from a boundary's hash to the spans that contain it, and from those to their sequences.
 
-The cache keeps three attributes of each sequence up to date:
-
-    page_hashes     at index i, the hash of the boundary at the end of page i
-    indexed_pages   the table indices whose boundaries are in the index. A sliding window moves the start up.
-    turn_ends       the positions of its turn ends that are in the index
-
-It reads `known_end`, the number of computed tokens whose ids are known, and `first_mapped`, each layer group's table
-index below which pages have left the sliding window. A `purged` sequence belongs to a purged tenant.
-
-Heartbeats advertise only some of these positions to routers: the ends of chunks, the ends of turns rounded down to 16
-tokens, and a few page boundaries of each request, such as those near the end of its prompt.
+Heartbeats report only some of these positions to routers (see `advertised`).
 """
 
 from __future__ import annotations
@@ -161,14 +151,14 @@ class PrefixCache:
             return
         page = self._sizes.page
         full_pages = sequence.known_end // page
-        for index in range(len(sequence.page_hashes), full_pages):
-            sequence.page_hashes.append(self._prefix_hash(sequence, (index + 1) * page))
+        for index in range(len(sequence.indexed.page_hashes), full_pages):
+            sequence.indexed.page_hashes.append(self._prefix_hash(sequence, (index + 1) * page))
 
         # Prefill can start at every boundary from the first one whose windows are mapped, so binary search finds that.
         first_usable = bisect_left(
             range(full_pages), True, key=lambda index: self._can_start_at(sequence, (index + 1) * page)
         )
-        old = sequence.indexed_pages
+        old = sequence.indexed.pages
         new = range(first_usable, full_pages)
         self._set_indexed_pages(sequence, new)
 
@@ -176,14 +166,14 @@ class PrefixCache:
         first_to_advertise = new.start if new.start < old.start else max(new.start, old.stop)
         self._advertise(sequence, first_to_advertise)
 
-        unusable_turn_ends = [end for end in sequence.turn_ends if not self._can_start_at(sequence, end)]
+        unusable_turn_ends = [end for end in sequence.indexed.turn_ends if not self._can_start_at(sequence, end)]
         for end in unusable_turn_ends:
             self._remove_turn_end(sequence, end)
 
     def remove(self, sequence: CachedSequence) -> None:
         """Remove all of a sequence's positions from the index."""
         self._set_indexed_pages(sequence, range(0))
-        for end in list(sequence.turn_ends):
+        for end in list(sequence.indexed.turn_ends):
             self._remove_turn_end(sequence, end)
 
     def add_turn_end(self, sequence: CachedSequence) -> None:
@@ -192,23 +182,24 @@ class PrefixCache:
         For 300 tokens, those are 300 and 288. Only the rounded position has a hash of its own and is advertised.
         """
         for end in {sequence.end, sequence.end // TAIL_TOKENS * TAIL_TOKENS}:
-            is_indexed = end % self._sizes.chunk == 0 or end in sequence.turn_ends  # A chunk's end is a page boundary.
+            # A chunk's end is indexed as a page boundary.
+            is_indexed = end % self._sizes.chunk == 0 or end in sequence.indexed.turn_ends
             if is_indexed or not self._can_start_at(sequence, end):
                 continue
-            sequence.turn_ends.add(end)
+            sequence.indexed.turn_ends.add(end)
             self._turn_ends_by_parent.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
             if end % TAIL_TOKENS == 0:
                 prefix_hash = self._prefix_hash(sequence, end)
                 self._advertised_turn_ends[prefix_hash] += 1
                 self.advertised.add(prefix_hash, end, sequence.namespace.fingerprint)
 
-        beyond_limit = sorted(sequence.turn_ends)[:-_MAX_TURN_ENDS]
+        beyond_limit = sorted(sequence.indexed.turn_ends)[:-_MAX_TURN_ENDS]
         for end in beyond_limit:
             self._remove_turn_end(sequence, end)
 
     def _remove_turn_end(self, sequence: CachedSequence, end: int) -> None:
         parent = self._last_chunk_hash(sequence, end)
-        sequence.turn_ends.remove(end)
+        sequence.indexed.turn_ends.remove(end)
         del self._turn_ends_by_parent[parent][sequence.id, end]
         if not self._turn_ends_by_parent[parent]:
             del self._turn_ends_by_parent[parent]
@@ -221,7 +212,7 @@ class PrefixCache:
 
     def _set_indexed_pages(self, sequence: CachedSequence, new: range) -> None:
         """Index exactly these page table indices of the sequence, in time proportional to the change."""
-        old = sequence.indexed_pages
+        old = sequence.indexed.pages
         self._move_window_start(sequence, old, new)
 
         pages_per_chunk = self._sizes.chunk // self._sizes.page
@@ -235,7 +226,7 @@ class PrefixCache:
                 self._add_span(sequence, new_span)
             if old_span:
                 self._remove_span(sequence, old_span)
-        sequence.indexed_pages = new
+        sequence.indexed.pages = new
 
     def _move_window_start(self, sequence: CachedSequence, old: range, new: range) -> None:
         """Update `_window_starts` for a change of the sequence's indexed pages. A range from index 0 has no entry."""
@@ -254,7 +245,7 @@ class PrefixCache:
         if key not in self._sequences_by_span:
             self._sequences_by_span[key] = {}
             for index in span:
-                self._spans_by_hash.setdefault(sequence.page_hashes[index], set()).add(key)
+                self._spans_by_hash.setdefault(sequence.indexed.page_hashes[index], set()).add(key)
         self._sequences_by_span[key][sequence.id] = sequence
 
     def _remove_span(self, sequence: CachedSequence, span: range) -> None:
@@ -265,7 +256,7 @@ class PrefixCache:
 
         del self._sequences_by_span[key]
         for index in span:
-            prefix_hash = sequence.page_hashes[index]
+            prefix_hash = sequence.indexed.page_hashes[index]
             self._spans_by_hash[prefix_hash].remove(key)
             if not self._spans_by_hash[prefix_hash]:
                 del self._spans_by_hash[prefix_hash]
@@ -276,7 +267,7 @@ class PrefixCache:
 
         If a request is extending the sequence, also advertise the few boundaries that `page_boundaries` picks for it.
         """
-        pages = sequence.indexed_pages
+        pages = sequence.indexed.pages
         page = self._sizes.page
         chunk = self._sizes.chunk
         first_chunk_end = self._sizes.chunk_start(first_page * page) + chunk
@@ -286,7 +277,7 @@ class PrefixCache:
         for end in ends:
             index = end // page - 1
             if index in pages:
-                self.advertised.add(sequence.page_hashes[index], end, sequence.namespace.fingerprint)
+                self.advertised.add(sequence.indexed.page_hashes[index], end, sequence.namespace.fingerprint)
 
     def _withdraw_if_gone(self, prefix_hash: str) -> None:
         """Stop advertising a prefix, unless a sequence still has it as a page boundary or as the end of a turn."""
@@ -309,7 +300,7 @@ def _best_match_first(match: Match) -> tuple[int, ...]:
 
 
 def _span_key(sequence: CachedSequence, span: range) -> _SpanKey:
-    return span, sequence.page_hashes[span[-1]]
+    return span, sequence.indexed.page_hashes[span[-1]]
 
 
 def _changed_chunks(old: range, new: range, pages_per_chunk: int) -> list[int]:

@@ -1,17 +1,15 @@
 """Track the KV cache pages that a restore fills from storage.
 
-A restore extends a request's cached sequence, which has `end` computed tokens and one page table per layer group.
-Through `pool.PagePool`, the restore makes three calls. They change the state of its pages:
+A restore makes three calls, which change the state of its pages:
 
     call          change of state                 meaning
     plan          RESERVED -> LOADING             The empty pages are chosen as destinations.
     mark_loaded   LOADING -> RESIDENT             One chunk has arrived, so its pages hold valid KV cache.
     finish        LOADING, RESIDENT -> RESERVED   Pages beyond the final `end` count as empty, and prefill fills them.
 
-A full-attention layer group (`window` is 0) loads every missing position, into pages that are already in its table.
-A sliding-window group loads only the last window, which can leave a gap of `UNMAPPED` entries. It takes its pages from
-`reservation.spare`, the request's reserved pages that are in no table. With 256 tokens on the device, a restore up to
-1,280, and a window of 512:
+A full-attention layer group (`window` is 0) loads every missing position, into pages that are already in its table. A
+sliding-window group loads only the last window, which can leave a gap of `UNMAPPED` entries. It takes its pages from
+`reservation.spare`. With 256 tokens on the device, a restore up to 1,280, and a window of 512:
 
     tokens           0        256      512      768      1024     1280
     full attention   | cached |  load  |  load  |  load  |  load  |
@@ -19,9 +17,6 @@ A sliding-window group loads only the last window, which can leave a gap of `UNM
 
 The sequence's end moves only once every group is complete, so prefill can fall back to the original prefix if the
 restore fails. The window's pages before the gap are given up only after the restore has succeeded.
-
-Three methods of `PageAccounting` take pages out of a table: `unmap` clears one entry, `truncate` cuts off the end, and
-`trim_window` clears the start. With `recycle_to=reservation`, an unshared page becomes a spare again instead of free.
 """
 
 from __future__ import annotations
@@ -114,14 +109,12 @@ class RestoreTracker:
         self._accounting.update_index_and_protection(sequence)
 
     def _mark_as_stored(self, sequence: CachedSequence, end: int) -> None:
-        """Record that the first `end` tokens are in storage already, so that they are not checkpointed again.
-
-        The pool checkpoints only full chunks after `announced_end`, and only a tail that passes `announced_tail_end`.
-        """
-        sequence.durable_end = max(sequence.durable_end, end)
-        sequence.announced_end = max(sequence.announced_end, self._sizes.chunk_start(end))
+        """Record that the first `end` tokens are in storage already, so that they are not checkpointed again."""
+        progress = sequence.checkpoints
+        progress.durable_end = max(progress.durable_end, end)
+        progress.announced_end = max(progress.announced_end, self._sizes.chunk_start(end))
         if end % self._sizes.chunk:
-            sequence.announced_tail_end = max(sequence.announced_tail_end, end)
+            progress.announced_tail_end = max(progress.announced_tail_end, end)
 
     def _map_window(self, reservation: Reservation, group_id: int, indices: range) -> None:
         """Make `indices` the only mapped table entries past the sequence's end, keeping pages that are loaded."""
