@@ -16,10 +16,10 @@ Tensor = bytes | memoryview | np.ndarray
 
 @dataclass(frozen=True, slots=True)
 class EncodedObject:
-    """A whole object, whose `parts` are its header and each of its tensors."""
+    """A whole object, whose `buffers` are its header and each of its tensors."""
 
     metadata: ObjectMetadata
-    parts: tuple[memoryview, ...]
+    buffers: tuple[memoryview, ...]
     size: int
     content_id: str
 
@@ -28,7 +28,7 @@ class EncodedObject:
         return object_key(self.metadata, self.content_id)
 
     def to_bytes(self) -> bytes:
-        return b"".join(self.parts)
+        return b"".join(self.buffers)
 
 
 def encode_object(
@@ -52,5 +52,5 @@ def _encode(metadata: ObjectMetadata, group: Group, tokens: Tokens, tensors: Map
     view = begin_object(metadata, group, tokens, lambda size: memoryview(bytearray(size)))
     for name, tensor in tensors.items():
         view.raw(name)[:] = np.frombuffer(tensor, np.uint8)
-    parts = (view.data[: len(view.format.header)], *(view.raw(slot.name) for slot in view.format.slots))
-    return EncodedObject(metadata, parts, view.format.size, view.content_id())
+    buffers = (view.data[: len(view.format.header)], *(view.raw(slot.name) for slot in view.format.slots))
+    return EncodedObject(metadata, buffers, view.format.size, view.content_id())

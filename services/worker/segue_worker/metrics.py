@@ -1,9 +1,4 @@
-"""Prometheus metrics for the worker's load and KV cache, read at scrape time. Storage exports its own counters.
-
-Each dataclass field below declares one metric, which is named after the field. `gauge` and `counter` take the help
-text. `gauge_by` and `counter_by` declare a dict with one series per key, and take the label's name, the keys to start
-with, and the help text.
-"""
+"""Prometheus metrics for the worker's load and KV cache, read at scrape time. Storage exports its own counters."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Starts a worker process: build the engine, open storage, apply purges, bind the gRPC server, warm up and register.
 
-`segue.service.lifecycle.main` calls `build` with a `Service`, which owns the gRPC server, the supervised tasks and the
-shutdown. The health check reports NOT_SERVING until startup is done. On SIGTERM the worker turns unready, drains, and
-closes its components in reverse order.
+`segue.service.lifecycle.main` calls `build`. The health check reports NOT_SERVING until startup is done. On SIGTERM the
+worker turns unready, drains, and closes its components in reverse order.
 """
 
 from __future__ import annotations

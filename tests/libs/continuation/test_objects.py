@@ -202,7 +202,7 @@ def test_same_chunk_with_different_values_has_a_different_content_id():
 
 def forge(tokens=None, header=None):
     """Return the sample object with altered tokens or header, and the content id of the altered bytes."""
-    split = len(ENCODED.parts[0])
+    split = len(ENCODED.buffers[0])
     text = DATA[8:split].decode()
     body = bytearray(DATA[split:])
     if tokens is not None:
@@ -286,7 +286,7 @@ def test_open_by_key_checks_every_part_of_the_key():
 
 
 def test_the_metadata_is_one_key_of_canonical_json():
-    text = json.loads(bytes(ENCODED.parts[0])[8:])["__metadata__"]
+    text = json.loads(bytes(ENCODED.buffers[0])[8:])["__metadata__"]
     assert list(text) == ["segue"]
     values = {"v": 1, **dataclasses.asdict(ENCODED.metadata)}
     assert text["segue"] == json.dumps(values, sort_keys=True, separators=(",", ":"))

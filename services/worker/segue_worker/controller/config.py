@@ -26,8 +26,7 @@ class WorkerConfig:
         quantum_tokens: Tokens that an attempt generates before it may be preempted for a request that waits.
         max_lane_wait_ms: After waiting this long for a lane, a request may preempt an answer of its own tenant that has
             the same priority and has generated its quantum.
-        max_prefetches: Prefetches, from all routers, that may load a whole context at the same time. A prefetch brings
-            a stream's KV cache onto this worker ahead of a handover.
+        max_prefetches: Prefetches, from all routers, that may load a whole context at the same time.
     """
 
     max_requests: int = 64

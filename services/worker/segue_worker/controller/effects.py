@@ -1,7 +1,7 @@
 """Outputs of `WorkerMachine`: commands for the engine and messages for routers.
 
 `endpoint.interpreter` applies them in order, and reports their outcomes to the machine as `events`. A `tunnel` is the
-interpreter's id of the tunnel or direct call that delivered the assignment's offer.
+one in `OfferReceived`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Inputs of `WorkerMachine`, which `endpoint.interpreter` creates.
 
 Offers, cancels and lost tunnels come from the network and may be late or duplicated. A `LocalEvent` comes from the
-worker's own engine or restore code, and must follow the transition table in `machine`. Many events answer an effect,
-such as `Reserve` or `Grow`; see `effects`. Wherever an event has `queue_ms` and `pages`, they mean the same as in
-`OfferReceived`.
+worker's own engine or restore code, and must follow the transition table in `machine`. Wherever an event has `queue_ms`
+and `pages`, they mean the same as in `OfferReceived`.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ class OfferReceived:
     Attributes:
         tunnel: The interpreter's id of the tunnel or direct call that delivered the offer.
         queue_ms: The worker's current estimate of how long a new request would wait to be scheduled.
-        pages: The current page counts, which are reported in the reply.
+        pages: The current page counts, which are reported in the reply. If their `total` is 0, no limit is known.
     """
 
     offer: Offer

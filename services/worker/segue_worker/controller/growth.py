@@ -1,7 +1,7 @@
 """Decide when an answer's reservation grows, and track the answers that wait for KV cache.
 
 A reservation covers the input and only the next `growth_tokens` of output, so it must grow while the answer is
-generated. `WorkerMachine` calls `ReservationGrowth` for this, and carries out any preemptions itself.
+generated.
 
 The machine does not ask after every token. Each assignment has one next check (a `GrowthCheck`), which is due when its
 `generated_tokens` reach its `growth_check_at`. The first one is due with the first token. For example, if
@@ -16,8 +16,7 @@ The machine does not ask after every token. Each assignment has one next check (
 From the first refusal on, the growth is also retried after every release and on a timer. Once it succeeds, the next
 check is HALF_LEFT again.
 
-Token counts here are output tokens. An assignment's `max_tokens` is the most that this worker can generate for it. That
-is less than the request's `max_new_tokens` if the worker's context or whole KV cache is too small.
+Token counts here are output tokens.
 """
 
 from __future__ import annotations

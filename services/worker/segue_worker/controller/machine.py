@@ -1,20 +1,10 @@
 """The worker's state machine: admission, execution and cancellation of assignments, without I/O.
 
-`endpoint.interpreter` passes each event (see `events`) and the time to `WorkerMachine.handle`, and applies the effects
-that it returns (see `effects`) in order. The simulator does the same. Most tokens change nothing but a count, so the
-interpreter first passes them to `try_count_tokens`, which needs no event or effect.
+The caller passes each event and the time to `WorkerMachine.handle`, and applies the returned effects in order. Most
+tokens change nothing but a count, so it first passes them to `try_count_tokens`, which needs no event or effect.
 
-The machine owns the phases, and keeps five other concerns in classes of their own:
-
-    shares.TenantShares                  chooses the assignment that gets a lane, and the ones to preempt
-    growth.ReservationGrowth             decides when an answer needs more pages
-    growth.PendingReleases               counts the KV cache that preemptions are about to free
-    starvation.StarvationReservations    keeps capacity free for starved requests
-    attempts.SeenAttempts                detects duplicate offers
-
-"Reservation" alone always means the pages that the engine has set aside for an assignment. A starvation reservation has
-no pages, and only makes the worker decline competing offers. A place is one of the `max_requests` assignments that the
-worker may have at once.
+The machine owns the phases. It leaves the policies to `shares`, `growth` and `starvation`, and carries out their
+choices. A place is one of the `max_requests` assignments that the worker may have at once.
 
 The life of an assignment
 -------------------------
@@ -26,34 +16,13 @@ An offer that passes the admission checks goes through these phases. The phases 
                        v                                          v
                      VOIDED -> GONE                             FENCED -> GONE
 
-    CLAIMING    The offer has preempted other assignments (its victims), and waits until they are released.
-    RESERVING   The engine has been asked for pages. If it grants them, the offer is accepted.
-    RESTORING   Stored KV cache is being loaded.
-    WAITING     `shares.TenantShares` has not given the assignment one of the engine's lanes yet.
-    QUEUED      It has been submitted to the engine, which has not begun its prefill.
-    ENDING      The result is sent, but the engine may still use the pages.
-    FENCED      It was cancelled, but the engine or a restore may still use the pages.
-    VOIDED      It was cancelled before the engine answered the request for pages.
-    GONE        The machine has forgotten it.
-
-An assignment begins in RESERVING, or in CLAIMING if it must preempt others for a place. `TABLE` lists the legal
-transitions from there.
+An assignment begins in RESERVING, or in CLAIMING if it must preempt others for a place. `state.Phase` describes each
+phase, and `TABLE` lists the legal transitions.
 
 Admission
 ---------
 An offer is declined if it is invalid for this process, if the worker lacks capacity, or if the queue is much longer
-than the router predicted. The checks read these fields:
-
-    request.resumed             The input ends with the output of earlier attempts.
-    request.interrupted         The stream was preempted, or lost its worker or router.
-    offer.candidate             The router's prediction for this worker. A `tier` below PEER is on the worker itself.
-    offer.starved_ms            How long a starved request has waited. It is 0 for all other requests.
-    offer.reserve_if_declined   The router asks for a starvation reservation.
-    offer.suspect               The prompt may have crashed a worker. The router sends it only to the newest worker.
-    pages.total                 The size of the KV cache. It is 0 if the event has no page counts: no limit is known.
-
-Only one suspect at a time may be in the engine without a token, so that another crash points to one prompt. Further
-suspects are accepted, but stay WAITING.
+than the router predicted. A suspect is accepted even if `shares` must keep it WAITING behind another suspect.
 
 Cancellation
 ------------
@@ -69,9 +38,8 @@ until they are released. A starved request that may preempt nothing gets a starv
 
 Growing reservations
 --------------------
-A reservation covers the input and the next `growth_tokens` of output, and grows whenever half of those are used. If the
-KV cache is full, the growth is retried after every release and on a timer. Assignments are preempted for it only when a
-quarter is left. To make that rare, offers must leave some KV cache free, which is called the headroom.
+A reservation grows with its answer (`growth`). If the KV cache stays full, assignments are preempted for that. To make
+this rare, offers must leave some KV cache free, which is called the headroom.
 
 An answer that fills this worker's context or whole KV cache is preempted, because another worker may be larger.
 

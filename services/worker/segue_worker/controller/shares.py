@@ -1,7 +1,6 @@
 """Divide one worker fairly among its tenants: choose which assignment runs next, and which ones are preempted.
 
-`WorkerMachine` registers every accepted assignment with `TenantShares`, asks it for these choices, and carries them
-out. Only the worker can make them, because a tenant's requests reach it through several routers.
+Only the worker can make these choices, because a tenant's requests reach it through several routers.
 
 Tenants compete for three resources: lanes, KV cache, and places among `max_requests`. The shares are weighted max-min
 fair. A tenant's usage of a resource is the amount that it holds, divided by its tenant weight. A free lane goes to the
@@ -36,24 +35,11 @@ Four kinds of request are special:
   tenants only after that.
 - A non-preemptible answer that has a token is preempted for another request only if a reservation cannot grow. Sparing
   it then could deadlock several such answers.
-- A prefetch, which loads a stream's KV cache ahead of a handover, waits for a free lane and claims nothing. It is
-  preempted in place of an answer wherever that frees enough.
-- A suspect, whose prompt may have crashed a worker, gets no lane while another suspect is in the engine without a
-  token. If two were there at a crash, the innocent one would be quarantined too.
+- A prefetch waits for a free lane and claims nothing. It is preempted in place of an answer wherever that frees enough.
+- A suspect gets no lane while another suspect is in the engine without a token. If two were there at a crash, the
+  innocent one would be quarantined too.
 
-The choices depend on these attributes of an `AssignmentState`, its `offer` and the offer's `request`:
-
-    phase                 RESTORING or WAITING without a lane; QUEUED, PREFILLING or DECODING with one;
-                          FENCED if it was cancelled but the engine may still be running it
-    preemptible           false only for a non-preemptible answer that has a token
-    reserved_tokens       the output that its reservation covers, which can grow up to `max_tokens`
-    first_index           the number of output tokens that earlier attempts generated
-    chunk_keys            a hash for each `ACCOUNTING_TOKENS` (256) of input, which covers all earlier input too;
-                          a chunk has this length in this module, whatever the length of the model's stored chunks
-    offer.starved_ms      above 0 for a starved request
-    request.resumed       the input ends with the output of earlier attempts
-    request.interrupted   the stream was preempted, or lost its worker or router
-    request.tenant_tag    a hash that stands for the tenant's name in reports to routers
+A chunk in this module always has `ACCOUNTING_TOKENS` tokens.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Reserve capacity for starved requests, which smaller requests would otherwise overtake for ever.
 
-A router calls a request starved once it has been blocked for too long. The router then repeats its offer to one worker
-about once a second, with `reserve_if_declined`. Each time `WorkerMachine` declines such an offer, it creates or renews
-a starvation reservation here. Only the worker can keep these, because the competing offers come from several routers.
+A router repeats a starved request's offer to one worker about once a second, with `reserve_if_declined`. Each decline
+of such an offer creates or renews a starvation reservation here. Only the worker can keep these, because the competing
+offers come from several routers.
 
 A starvation reservation holds no pages. It holds back competing requests until enough capacity has come free:
 

@@ -1,7 +1,6 @@
 """The mutable state that `WorkerMachine` keeps for each assignment, and the reports derived from it.
 
-An assignment is one attempt of a request on this worker. Its input is the prompt plus the output of earlier attempts.
-The machine (see `machine`) changes the state, and `shares` reads it to divide the worker among tenants.
+An assignment's input is the prompt plus the output of earlier attempts.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ class Phase(StrEnum):
     """The state of an assignment. `machine.TABLE` lists the transitions."""
 
     RESERVING = "reserving"  # The engine has been asked for pages. The offer has no reply yet.
-    VOIDED = "voided"  # Cancelled while the reservation is pending.
+    VOIDED = "voided"  # Cancelled before the engine has answered the request for pages.
     CLAIMING = "claiming"  # The offer has no reply yet, and waits for the release of assignments that it preempted.
     RESTORING = "restoring"  # Accepted, and loading stored KV cache.
     WAITING = "waiting"  # Accepted, and waiting for a lane.
-    QUEUED = "queued"  # Submitted to the engine.
+    QUEUED = "queued"  # Submitted to the engine, which has not begun its prefill.
     PREFILLING = "prefilling"
     DECODING = "decoding"
     ENDING = "ending"  # The result is sent, but the engine may still use the pages.

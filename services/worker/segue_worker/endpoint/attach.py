@@ -3,10 +3,6 @@
 A tunnel multiplexes one route per assignment. The first message on a route is the offer, and a cancel may follow.
 Closing a route cancels its assignment, and losing a tunnel cancels all of its assignments. Control messages,
 which belong to no route, configure the heartbeats and report a crash of the engine.
-
-This module decodes the messages. Offers and cancels go to the `interpreter`, which responds through a
-`sinks.TunnelSink` on the same route. Control messages go to `heartbeats`. The tunnel itself is implemented in
-`segue.tunnel`.
 """
 
 from __future__ import annotations

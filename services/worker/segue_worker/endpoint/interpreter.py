@@ -8,7 +8,7 @@
 
 There is no task that polls. Each caller feeds its event to the inbox, which calls `Interpreter._handle` at once. An
 effect can cause another event, and the inbox defers that until the current event's effects are done. Everything runs on
-the event loop without blocking. A sink (see `sinks`) carries one assignment's responses back to its caller.
+the event loop without blocking.
 
 A typical request takes these steps:
 
@@ -26,9 +26,6 @@ to the `TokenBatcher`, through which all tokens reach their sinks.
 
 Memory safety rests on one rule. The machine releases a reservation only after `Quiesced`, which says that nothing uses
 its pages any more. That event is sent exactly once for each job that the engine got, and for each stopped restore.
-
-The interpreter asks the machine about two phases of an assignment. GONE means that the machine does not know it: it is
-new, declined or released. FENCED means that the machine has cancelled it, and waits for its `Quiesced`.
 """
 
 from __future__ import annotations

@@ -1,13 +1,8 @@
 """Collects the worker's state for heartbeats, `Describe` calls and its catalog registration.
 
-`heartbeats.HeartbeatSender` decides when a router gets a heartbeat, and keeps a `ResidencyCursor` for each router. This
-module builds the message from the state machine's load, the engine's costs, and the prefixes that are cached on the
-device, being prefilled, or stored in RAM and on SSD. Each kind of prefix has its own fields:
-
-    prefixes          heartbeat fields    what a router without a cursor gets
-    on the device     resident, gone      all of them at once, with `snapshot` set
-    being prefilled   resident, gone      all of them, up to a limit, as in every heartbeat
-    in RAM, on SSD    held                a listing that is paginated over several heartbeats, begun by `held_reset`
+A heartbeat combines the state machine's load, the engine's costs, and the prefixes that are cached on the device, being
+prefilled, or stored in RAM and on the SSD. Cached prefixes are reported as changes since the router's
+`ResidencyCursor`. Those being prefilled are repeated in every heartbeat's `resident`, up to a limit.
 """
 
 from __future__ import annotations

@@ -1,18 +1,12 @@
 """Registers the worker in the catalog's endpoint map and renews its lease.
 
-`worker.Worker` registers once the engine has warmed up, and `drain` deregisters.
+The first registration gives the process its epoch. If the lease expires, for example during a catalog outage, the
+worker keeps serving and registers again with the same epoch. If the catalog knows a larger epoch, another process has
+taken over the id and this one must exit.
 
-The first registration gives the process an epoch, a number larger than that of any earlier process with the same
-worker id. If the lease expires, for example during a catalog outage, the worker keeps serving and registers again with
-the same epoch. If the catalog knows a larger epoch, another process has taken over the id and this one must exit.
-
-Before it registers, the worker publishes its model's bundle, from which ingresses take the tokenizer and chat template.
-To publish a bundle is to send it to the catalog, which stores it in the bucket. This is unrelated to publishing chunks.
-If the object store is down, the worker registers anyway and sends the bundle later. Of all workers with the same
-bundle, the first in the endpoint map keeps checking that the bucket has it, and sends it again if it is missing.
-
-Lease renewals and endpoint maps also carry a cleanup version, which changes with the catalog's purges and retention
-limits. This module only passes it on, to the code that erases the worker's caches.
+Before it registers, the worker sends its model's bundle to the catalog, which stores it in the bucket. If the object
+store is down, the worker registers anyway and sends the bundle later. Of all workers with the same bundle, the first in
+the endpoint map keeps checking that the bucket has it, and sends it again if it is missing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Response sinks carry an assignment's offer reply, tokens and result back to its caller.
 
-The `interpreter` has one sink for each assignment. A sink never blocks or raises, so one caller cannot stall the
-others. A slow caller receives merged token runs, and messages for a disconnected caller are dropped.
+A sink never blocks or raises, so one caller cannot stall the others. A slow caller receives merged token runs, and
+messages for a disconnected caller are dropped.
 
 An accepted offer gets an `OfferReply`, a `Delta` with its first tokens, `TokenRun`s with the later ones, and a
 `Result`. A declined offer gets only the reply.

@@ -1,8 +1,7 @@
 """Detect an engine, or one of its streams, that has stopped making progress. This works with every engine.
 
 A stuck device raises no error, and heartbeats come from the event loop, so routers would go on using the worker. The
-`interpreter` therefore shows the watchdog every job that it submits and every event of the engine. The watchdog detects
-two failures.
+watchdog therefore follows every submitted job and every event of the engine, and detects two failures.
 
 A hung engine makes the worker exit. The engine is hung if either of these takes longer than the timeout:
 

@@ -1,7 +1,6 @@
 """Moves KV cache between the engine and the storage tiers: RAM, SSD, peer workers and S3.
 
-Each layer group of a chunk is stored as one object (see `segue.continuation`). Two computations of an object can differ
-in rounding, and thus in content id. Any of them is valid for a restore.
+Two computations of an object can differ in rounding, and thus in content id. Any of them is valid for a restore.
 
 - `base` is the interface that the endpoint uses. `storage` implements it by connecting the parts below, and `null`
   implements it without storing anything.

@@ -12,9 +12,6 @@ loop and must not block it.
     peer_server          `worker`                 The catalog has given the worker its epoch.
                          `endpoint.drain`         The worker is about to leave.
     journal              `endpoint.observer`      A heartbeat is due. It also reads the disk usage and the costs.
-
-`endpoint` is the package that serves routers. The journal is the record of which objects RAM and the SSD
-hold, from which routers learn where a prefix is cached.
 """
 
 from __future__ import annotations
@@ -35,8 +32,7 @@ from segue_worker.engines.base import CheckpointRange, ChunkLoad
 class RestorePlan:
     """The stored chunks to load into the engine for one request.
 
-    This is unrelated to the router's plan of candidates. If a plan stops early, `restore.manager` may make another one
-    for a shorter prefix, so a request can have several.
+    If a plan stops early, `restore.manager` may make another one for a shorter prefix, so a request can have several.
 
     Attributes:
         assignment: The request attempt whose reservation receives the KV cache.
@@ -269,8 +265,7 @@ class ChunkServer(Protocol):
 class JournalCursor:
     """Marks how much of the tiers' contents one router has received. Only the journal interprets its fields.
 
-    A new router gets a snapshot: the list of all objects, newest first. It is paginated, and a heartbeat carries at
-    most one page of it, which is unrelated to a page of KV cache. Each heartbeat also has the changes since the last.
+    A new router gets a snapshot: the list of all objects, newest first. A heartbeat carries at most one page of it.
 
     Attributes:
         version: The number of changes that the journal had recorded, up to the last one that the router knows.

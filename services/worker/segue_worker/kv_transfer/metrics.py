@@ -1,9 +1,4 @@
-"""Prometheus metrics of KV cache transfer. The tiers declare their own in `segue_worker.kv_transfer.tiers.metrics`.
-
-Each dataclass field is one metric. Components update it as a plain number, and the exporter reads it at scrape time.
-`counter(help)` and `gauge(help)` declare an integer that starts at 0. `counter_by(label, values, help)` declares a dict
-with one such counter for each value of a label, which is updated as in `counts.errors["store"] += 1`.
-"""
+"""Prometheus metrics of KV cache transfer. The tiers declare their own in `segue_worker.kv_transfer.tiers.metrics`."""
 
 from __future__ import annotations
 

@@ -10,15 +10,15 @@ The engine allocates one block of host memory, through which all transfers pass.
     write_buffer_bytes    Captured objects that wait for the SSD or S3.
     running transfers     One checkpoint's objects for each capture thread, upload and hedged read.
 
-A hedged read asks a second source for an object while the first is slow. For example, a model with chunks of 32 MiB on
-8 cores gets 16 read threads, 4 capture threads and 8 uploads. Besides the RAM tier, it needs about:
+For example, a model with chunks of 32 MiB on 8 cores gets 16 read threads, 4 capture threads and 8 uploads. Besides the
+RAM tier, it needs about:
 
     restore.fetch_bytes   (16 read threads + 4 copies to the device) × 32 MiB = 640 MiB
     write_buffer_bytes    (4 capture threads + 1) × 32 MiB                    = 160 MiB
     running transfers     (4 capture threads + 8 uploads + 2 hedges) × 32 MiB = 448 MiB
 
-Some models have sparse layer groups. Their part of a chunk, its "window", is saved by a checkpoint of its own and can
-be far larger than the rest, which is called dense here. The two parts are therefore sized separately.
+A chunk's window has a checkpoint of its own, and can be far larger than the chunk's other, dense layer groups. The two
+are therefore sized separately.
 """
 
 from __future__ import annotations

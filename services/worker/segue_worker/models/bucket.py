@@ -1,18 +1,10 @@
 """Download a model from an S3 bucket, in parallel ranges, without ever writing to the bucket.
 
-For a model named `s3://BUCKET/PREFIX`, `source.open_model` calls `open_bucket`. The modules `source` and `download`
-then call the repository's methods in this order:
-
-1. `fetch`, for the configuration and the tokenizer.
-2. `free_space`, if some of the weights are not on the disk yet.
-3. `fetch`, for each missing safetensors file of the weights.
-4. `finish`, once the folder is complete.
-
-The files are kept like this:
+The files of a model named `s3://BUCKET/PREFIX` are kept like this:
 
     cache_dir/s3/SOURCE/      SOURCE is a hash of the model's URL
         VERSION/              the files; VERSION is a hash of the objects' names, sizes and ETags
-        VERSION.lease         a file for `flock`, unrelated to etcd's leases
+        VERSION.lease         the version's lock file
         complete.json         names the last version whose download finished
 
 Objects can be replaced, so every start lists them, and each read demands the listed ETag. A version's folder therefore

@@ -1,8 +1,4 @@
-"""Fetch a model's shards in parallel, from any repository, and hash each as soon as it has arrived.
-
-A shard is one safetensors file of the weights, and a `Repository` is the hub or a bucket with the local folder that its
-files go to. `source` first calls `check_disk_space`, and later `download`.
-"""
+"""Fetch a model's shards in parallel, from any repository, and hash each as soon as it has arrived."""
 
 from __future__ import annotations
 

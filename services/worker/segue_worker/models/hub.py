@@ -1,9 +1,5 @@
 """Download a model from the Hugging Face Hub.
 
-For a model named `OWNER/NAME[@REVISION]`, `source.open_model` calls `open_hub`. The repository's `fetch` is then called
-for each small file (the configuration and the tokenizer), and for each missing shard (a safetensors file of the
-weights). `finish` is called last.
-
 Files go to the cache of the hub client, the `huggingface_hub` library. Other programs share that cache, and the
 client's environment variables apply (HF_TOKEN, HF_HOME, HF_ENDPOINT, SSL_CERT_FILE). `finish` records the download as
 the symbolic link `cache_dir/OWNER--NAME[@REVISION]`. The link pins the commit: later starts make no network request,

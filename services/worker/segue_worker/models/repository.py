@@ -1,7 +1,7 @@
 """The interface to the source of a model's files: a local folder, the Hugging Face Hub (`hub`) or S3 (`bucket`).
 
-`source.open_model` chooses the `Repository`, and fetches from it in two steps: the small `METADATA_FILES`, and then the
-shards, which are the safetensors files of the weights. No other file is ever fetched, so a model cannot bring code.
+Only the small `METADATA_FILES` and the shards, which are the safetensors files of the weights, are ever fetched. A
+model therefore cannot bring code.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Resolve the `model` setting to a local folder that an engine can load.
 
 That takes two steps. `open_model` fetches the small files, such as the configuration and the tokenizer, so that an
-engine can check them. `ModelFolder.fetch_weights` then downloads the shards of the weights, which can take minutes. A
-starting worker calls both through `startup`.
+engine can check them. `ModelFolder.fetch_weights` then downloads the shards of the weights, which can take minutes.
 """
 
 from __future__ import annotations

@@ -179,7 +179,7 @@ async def test_fewer_states_than_chunks_are_uploaded_at_once(start):
     worker = await start("origin", checkpoint=CheckpointSettings(upload_concurrency=8, window_uploads=1))
     puts: list[None] = []
 
-    def is_window(key, _parts) -> bool:
+    def is_window(key, _buffers) -> bool:
         if key.group == STATE.name:
             puts.append(None)
         return key.group == STATE.name

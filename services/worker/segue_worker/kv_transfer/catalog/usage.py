@@ -1,7 +1,7 @@
 """Reports admitted prompts to the catalog, so that it keeps their chunks in S3 and evicts unused ones first.
 
-The checkpointer calls `record` for each admitted request. A background task sends the prompts in batches, so that no
-request waits for the catalog. Losing a report only makes a chunk look older than it is.
+A background task sends the prompts in batches, so that no request waits for the catalog. Losing a report only makes a
+chunk look older than it is.
 """
 
 from __future__ import annotations

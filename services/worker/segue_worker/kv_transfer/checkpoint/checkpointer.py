@@ -19,17 +19,10 @@ event loop only does bookkeeping. Copying, hashing and writing run on low-priori
 A chunk holds no memory between the steps, so that checkpoints never block admission. Its upload takes it from RAM, or
 else from the device or the SSD. Failed calls to S3 and the catalog are repeated until the chunk times out.
 
-A checkpoint is the queue's entry for one chunk, and a range (`CheckpointRange`) is one sequence's request to save that
-chunk. Several sequences may compute the same chunk, and each adds its range to `checkpoint.ranges`, even while a step
-is running. `checkpoint.range` is the first of them. A range with `with_window` set becomes two checkpoints: one for the
-chunk's window, which is its sparse layer groups (`is_window`), and one for its other groups.
+During any `await`, another range can join a checkpoint, or the checkpoint can be settled. The queue ignores all later
+results of a settled checkpoint.
 
-A checkpoint is settled when it ends, because its chunk is durable or is dropped. That can happen during any `await`,
-and the queue ignores all later results of a settled checkpoint. `CheckpointRetrier` may enqueue a dropped chunk again,
-for example once it is reused, which means that it appears in the prompt of a later request.
-
-The checkpointer also finishes its backlog before the worker leaves (`drain`), and drops the chunks of a purged tenant
-(`drop_owner`). With the setting `upload=drain`, chunks stop after step 1, and are enqueued again when a drain begins.
+With the setting `upload=drain`, chunks stop after step 1, and are enqueued again when a drain begins.
 """
 
 from __future__ import annotations
@@ -402,7 +395,7 @@ class ChunkCheckpointer:
             self._settle(checkpoint, Outcome.EVICTED)
 
     def _is_on_ssd(self, checkpoint: Checkpoint, group: Group) -> bool:
-        return bool(self._tiers.candidates(_local_request(checkpoint, group)))
+        return bool(self._tiers.read_candidates(_local_request(checkpoint, group)))
 
     @contextmanager
     def _copying_of(self, checkpoint: Checkpoint) -> Iterator[ExitStack]:
@@ -557,7 +550,7 @@ class ChunkCheckpointer:
         objects = await self._bring_into_ram(checkpoint, groups, self._upload_executor, borrowed)
         for group in _missing_groups(groups, objects):
             request = _local_request(checkpoint, group)
-            ssd_read = HedgedRead(self._reads, request, self._tiers.candidates(request))
+            ssd_read = HedgedRead(self._reads, request, self._tiers.read_candidates(request))
             result = await ssd_read.run()
             if isinstance(result, FetchedObject):
                 objects.append(borrowed.enter_context(result.cached))

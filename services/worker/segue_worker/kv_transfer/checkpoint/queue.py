@@ -1,7 +1,7 @@
 """Tracks each pending KV cache checkpoint through its stages, and decides which goes next and which is dropped.
 
-A checkpoint saves one chunk. `checkpointer` performs its four steps, and calls a `start_` method of the queue to get
-the next checkpoint for each. This module does no I/O and reads no clock.
+`checkpointer` performs a checkpoint's four steps, and calls a `start_` method of the queue to get the next checkpoint
+for each. This module does no I/O and reads no clock.
 
     step                      waiting stage          running stage
     1  copy device to RAM     AWAITING_CAPTURE   →   CAPTURING
@@ -9,10 +9,7 @@ the next checkpoint for each. This module does no I/O and reads no clock.
     3  write to S3            AWAITING_UPLOAD    →   UPLOADING
     4  record in the catalog  AWAITING_PUBLISH   →   PUBLISHING
 
-From any stage, a checkpoint can go to SETTLED, which means that its chunk is durable or has been dropped.
-
-**Ranges.** A `CheckpointRange` is one sequence's request to save a chunk. Ranges of the same chunk share a checkpoint,
-and each gets its own `Settlement` when that checkpoint ends.
+From any stage, a checkpoint can go to SETTLED. Each of its ranges then gets its own `Settlement`.
 
 **Waiting lists.** Each waiting stage has a list, and a checkpoint is in the list of its `stage`. There is one addition.
 A range that joins a captured checkpoint causes a repeated capture, because RAM may have lost the chunk. The checkpoint
@@ -24,9 +21,8 @@ then also enters the list of AWAITING_CAPTURE, while its `stage` goes on describ
     the repeated capture starts    AWAITING_UPLOAD    AWAITING_UPLOAD
 
 **Dependencies.** In S3, a chunk is useless without its parent, the preceding chunk of its prefix. It is therefore
-published after its parent, and dropped with its parent. A chunk's "window" is its part in the sparse layer groups,
-those with sliding-window attention or recurrent state. It has a checkpoint of its own, which is a child of the chunk
-and has no children:
+published after its parent, and dropped with its parent. A window's checkpoint is a child of the chunk and has no
+children:
 
     chunk 0 ◀── chunk 1 ◀── chunk 2        Dropping chunk 1 also drops chunk 2 and the window.
                    ▲
@@ -37,10 +33,9 @@ A chunk whose parent has been dropped is still captured before it is dropped too
 **Limits.** Up to `max_pending` checkpoints wait for step 1, and as many again for steps 2 to 4 together. The limits are
 separate so that a backlog of uploads cannot keep new chunks out of RAM and the SSD.
 
-**Order.** S3 often cannot keep up with a GPU, so the queue prefers the chunks that have proved useful. A chunk is
-"reused" once it appears in the prompt of a later request.
+**Order.** S3 often cannot keep up with a GPU, so the queue prefers the chunks that have proved useful.
 
-- Tenants, which the code calls owners, are served round robin.
+- Tenants are served round robin.
 - In a drain, tenants without reused chunks wait for those with some.
 - Within a tenant, `Priority` decides, and then the order of arrival, so that parents precede their children.
 - Reused chunks never time out, so they outlast an outage.

@@ -1,11 +1,11 @@
 """Remembers the recently used chunks of a worker that uploads only during a drain. This module does no I/O.
 
-With the setting `upload=drain`, computed chunks stay in RAM and on the SSD. Their ranges, which are the engine's
-descriptions of chunks to save, are collected here. When the drain begins, `take_prefixes` chooses what to upload.
+With the setting `upload=drain`, computed chunks stay in RAM and on the SSD. Their ranges are collected here. When the
+drain begins, `take_prefixes` chooses what to upload.
 
-Some models have sparse layer groups, which are saved only with the chunks whose `with_window` is set. A long
-conversation has many such windows, but its next turn can use only two: the last one, or else the one at the end of the
-last prompt, if the client sends the answer back rewritten. The other windows are not uploaded:
+With sparse layer groups, a long conversation has many windows, but its next turn can use only two: the last one, or
+else the one at the end of the last prompt, if the client sends the answer back rewritten. The other windows are not
+uploaded:
 
     chunk       1    2    3    4    5    6
     content     |-- prompt --|--- answer --|

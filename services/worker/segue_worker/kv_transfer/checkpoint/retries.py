@@ -1,16 +1,7 @@
 """Enqueues a KV cache chunk again if it is not durable. This module does no I/O.
 
-The checkpointer saves computed chunks to S3, and drops a chunk if its queue is full, if S3 is too slow, or if the
-engine evicts the chunk first. Dropping is normal beside a GPU, since most chunks are never used again.
-
-The checkpointer's queue uses these terms:
-
-    range       A `CheckpointRange`: the engine's description of a chunk to save.
-    window      The part of a chunk that is in sparse layer groups. It has a checkpoint of its own, and so is retried
-                separately. A range with `with_window` set enqueues both checkpoints.
-    key         Identifies a checkpoint: the chunk's hash, or `checkpoint_key(hash, is_window=True)` for its window.
-    settlement  The end of a checkpoint, with an `Outcome`: durable, LOCAL_ONLY (kept out of S3 on purpose) or dropped.
-    reused      Seen in the prompt of a later request. The queue saves such chunks first, and never times them out.
+The checkpointer drops a chunk if its queue is full, if S3 is too slow, or if the engine evicts the chunk first.
+Dropping is normal beside a GPU, since most chunks are never used again.
 
 A chunk is enqueued again only when there is new evidence that saving it is worthwhile. These are all the cases:
 

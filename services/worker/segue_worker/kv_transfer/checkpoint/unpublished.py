@@ -1,8 +1,8 @@
 """Has the catalog delete the objects that this worker uploaded to S3 but will never publish.
 
-A checkpoint first uploads a chunk's objects, and then publishes the chunk by recording it in the catalog. If the
-checkpoint is dropped between these steps, its objects are orphans. The catalog's own search would find them only after
-an hour, so the checkpointer tracks its uploads here and reports the abandoned ones every second.
+If a checkpoint is dropped between its upload and its publication, its objects are orphans. The catalog's own search
+would find them only after an hour, so the checkpointer tracks its uploads here and reports the abandoned ones every
+second.
 """
 
 from __future__ import annotations

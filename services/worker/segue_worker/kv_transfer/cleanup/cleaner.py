@@ -1,7 +1,7 @@
 """Carries out purges on this worker, and confirms them to the catalog.
 
 The catalog's cleanup rules list each tenant's latest purge, identified by a random serial number. They also give the
-retention limits, which say how long chunks may be kept. `Eraser` enforces these limits in tasks that `run` starts.
+retention limits, which `Eraser` enforces.
 
 The worker reports to the catalog which version of the rules it has read, and which purges it is still running. That
 report confirms all the other purges of that version.

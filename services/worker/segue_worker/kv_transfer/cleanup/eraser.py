@@ -3,17 +3,8 @@
 A hung disk must not keep deleted data in use, so an object is deleted in two stages. It is first hidden: it leaves RAM
 and the SSD's index, which needs no system call. Its file is deleted later, on a separate thread.
 
-**Purges.** `CacheCleaner` calls these methods in this order:
-
-1. `hide`, with `stop_transfers` running beside it, so that no request gets a cache hit any more.
-2. `stop_transfers` and `hide` again, once the tenant's running requests have ended. They may have added chunks.
-3. `erase_ssd`, which deletes the files and records the purge's serial on the SSD.
-
-A serial is the random number that identifies one purge. After a restart, the recorded serials (`load_applied_purges`)
-show which purges the SSD has missed.
-
-**Retention** limits how long a tenant's chunk may be kept after it was stored, and after its last use. `CacheCleaner`
-passes the limits to `apply_rules` and runs two loops: `expire_chunks` hides chunks, and `delete_files` deletes them.
+`cleaner` gives the steps of a purge. Retention limits how long a tenant's chunk may be kept after it was stored, and
+after its last use. Two loops enforce it: `expire_chunks` hides chunks, and `delete_files` deletes them.
 """
 
 from __future__ import annotations

@@ -1,16 +1,15 @@
 """Limits how long a KV cache restore may take before the worker prefills instead. This module does no I/O.
 
-The restorer makes one `RestoreBudget` for each `RestorePlan`, and consults it whenever it waits for a chunk. Such a
-plan lists the chunks that cover the token positions [`plan.start`, `plan.boundary`) of a prompt. The budget consists of
-two time limits. Both include a slack, at least 300 ms by default, so that noise does not end a restore.
+Each `RestorePlan` has a budget, which consists of two time limits. Both include a slack, at least 300 ms by default, so
+that noise does not end a restore.
 
 **1. Is the rest still worth restoring?** (`max_remaining_ms` and `is_exhausted`.) The rest of the restore, including
 its wait for other restores, may be predicted to take as long as
 
     slack + wait until a prefill could start (`plan.queue_ms`) + `plan.prefill_factor` × time to prefill the rest
 
-The factor is above 1 if a prefill would slow other requests. The prediction follows the tiers' measured speeds, so a
-source that is slower than assumed is given up within about two seconds.
+The prediction follows the tiers' measured speeds, so a source that is slower than assumed is given up within about two
+seconds.
 
 **2. Has the source stalled?** (`limit_ms`.) A stalled read yields no measurement, so the first limit would miss it.
 The restore's time so far, without its wait for other restores or a hedge, may be the slack plus the largest of these:

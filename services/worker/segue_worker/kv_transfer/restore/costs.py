@@ -1,8 +1,8 @@
 """Estimates the cost of restoring KV cache from each tier. Heartbeats send it to routers for their TTFT predictions.
 
-Each tier has a `CostMeter`, which estimates its latency and bandwidth by timing its reads. RAM has no reads to time,
-but a restore from RAM still pays for lookups, thread handoffs and competing with decode for the CPU. RAM's meter
-therefore gets the time of whole restores, minus the copy to the device, which is reported separately.
+Each tier's `CostMeter` times its reads. RAM has no reads to time, but a restore from RAM still pays for lookups, thread
+handoffs and competing with decode for the CPU. RAM's meter therefore gets the time of whole restores, minus the copy to
+the device, which is reported separately.
 """
 
 from __future__ import annotations

@@ -1,25 +1,11 @@
 """Tells a running restore how much longer it may wait for its next chunk before the worker prefills instead.
 
-"Plan" here means a `RestorePlan`, the list of chunks that one restore loads, and not the router's ranked candidates. If
-a restore gives up, its request may get another plan for a shorter prefix.
+`budget` defines two time limits. This module supplies them with the clock, the plan's progress, and its wait in the
+`RestoreQueue`. The restore gives up in these cases:
 
-A `RestoreBudget` computes two time limits. `RestoreDeadline` supplies it with the clock, the plan's progress, and its
-wait in the `RestoreQueue` behind other restores. The restore gives up in two cases. Both limits include a slack for
-noise, and a factor that is above 1 if a prefill would slow other requests.
-
-1. Prefill has become the better choice. The rest of the restore, with its wait in the queue, may be predicted to take
-
-       max_remaining_ms = slack + wait until a prefill could start + factor × time to prefill the rest
-
-   The restore gives up once its predictions have exceeded this for as long as the slack, or once it has waited in the
-   queue for longer than the `max_remaining_ms` of the whole plan.
-
-2. Its source has stalled. A stalled read yields no measurement, so no prediction would reveal that. The restore's time
-   so far, without its wait in the queue, may be
-
-       limit_ms = slack + max(predicted duration, prefill time saved so far, time until the latest bytes arrived)
-
-   The last term is capped in proportion to the bytes that have arrived, so a trickle cannot keep a restore alive.
+- Its predictions have exceeded `max_remaining_ms` for as long as the slack.
+- It has waited in the queue for longer than the `max_remaining_ms` of the whole plan.
+- Its time so far, without its wait in the queue, exceeds `limit_ms`.
 
 The wait in the queue includes the time in which bytes arrived only for other restores of that queue, and the time
 without bytes before a hedged read is due.

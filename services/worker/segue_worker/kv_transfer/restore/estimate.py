@@ -3,9 +3,6 @@
 Each object that is not in RAM is counted under the tiers from which it will be read. The SSD and the network are read
 in parallel, so the prediction is the longer of their times. If the SSD needs 200 ms for its objects, and peers and S3
 together need 500 ms for theirs, the prediction is 500 ms.
-
-`TierKind` names the four storage media. The measured speeds are keyed by the protocol's `Tier`, which has members of
-the same names.
 """
 
 from __future__ import annotations
@@ -76,7 +73,7 @@ def _sizes_by_sources(tiers: TierSet, requests: Sequence[ObjectRequest]) -> Coun
     for request in requests:
         if tiers.local.in_ram(request.id):
             continue
-        best_first = [source.kind for source, _ in tiers.candidates(request)]
+        best_first = [source.kind for source, _ in tiers.read_candidates(request)]
         if not best_first:
             continue
         if is_remote(best_first[0]):

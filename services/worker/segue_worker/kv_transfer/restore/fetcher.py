@@ -3,16 +3,14 @@
 A restore calls `ObjectFetcher.acquire` for each chunk, and `release` once the chunk has been copied to the device.
 Each object of the chunk is in one of three cases:
 
-- It is in RAM already. It is borrowed at once, which protects it from eviction until its release.
+- It is in RAM already, and is borrowed at once.
 - Another restore is fetching it, or still holds its fetch. This restore joins that fetch.
-- It needs a new fetch. That is a `HedgedRead`, which asks the best source, and the next if that one fails or is slow.
-  The fetch's bytes count against a memory limit until its last user releases it.
+- It needs a new fetch, a `HedgedRead`. Its bytes count against a memory limit until its last user releases it.
 
-The SSD, peers and S3 each have their own memory limit (a `ByteGate`, which is a semaphore of bytes). With one limit,
-slow reads from S3 would soon hold all of it, and restores from the SSD would advance at their pace. Each also has a
-`RestoreQueue`, in which the restore with the least remaining time is first, and only the first may start fetches. A
-restore uses the limit and the queue of the farthest source that it needs: SSD < peers < S3. If peers have all its
-objects, it thus never waits behind restores that are stuck on S3.
+The SSD, peers and S3 each have their own memory limit. With one limit, slow reads from S3 would soon hold all of it,
+and restores from the SSD would advance at their pace. Each also has a `RestoreQueue`. A restore uses the limit and the
+queue of the farthest source that it needs: SSD < peers < S3. If peers have all its objects, it thus never waits behind
+restores that are stuck on S3.
 
 Restores cannot deadlock on a limit. Each reserves all objects of a chunk at once, in prompt order, so the memory it
 holds always belongs to chunks that it can load and release without reserving more.
@@ -194,7 +192,7 @@ class ObjectFetcher:
 
     def _start(self, request: ObjectRequest, gate: ByteGate) -> SharedFetch:
         """Start and acquire a new fetch, which takes over the bytes that the caller has reserved for it in `gate`."""
-        read = HedgedRead(self._shared_reads, request, self._tiers.candidates(request))
+        read = HedgedRead(self._shared_reads, request, self._tiers.read_candidates(request))
         # An error in this task reaches the restores that await it, which fall back to prefill.
         task = asyncio.create_task(read.run(), name=f"fetch {request.metadata.hash[:12]}")
         fetch = SharedFetch(request.id, future=task, read=read, gate=gate, reserved_bytes=request.size, users=1)

@@ -1,12 +1,10 @@
 """Runs the restore of each admitted request in a task, and reports the result to the worker's state machine.
 
-The router's offer lists the stored chunks of the prompt, and the worker calls `RestoreManager.start` once it has
-reserved pages for them. A failed restore costs time but never fails the request, because the engine computes whatever
-is missing.
+The worker calls `RestoreManager.start` once it has reserved pages for the offer's stored chunks. A failed restore costs
+time but never fails the request, because the engine computes whatever is missing.
 
-A plan (`RestorePlan`, not the router's plan) lists the objects to load so that prefill can start after a given chunk.
-A restore can take several plans, because sliding-window layers are loaded only for the end of the prefix. If a plan
-stops early, the shorter prefix still lacks its own window. With a window of two chunks, and chunk 4 unavailable:
+A restore can take several `RestorePlan`s, because sliding-window layers are loaded only for the end of the prefix. If a
+plan stops early, the shorter prefix still lacks its own window. With a window of two chunks, and chunk 4 unavailable:
 
     chunk                      1   2   3   4   5
     plan 1   full attention    ■   ■   ■   ✗   ·     It stops after chunk 3.

@@ -9,10 +9,6 @@ all of them finish late. For example, at 2 GB/s:
 
 The order is by least remaining time, and the prefetches of handovers come last. Each second in the queue counts as half
 a second less of remaining time, so new short restores cannot starve a long one.
-
-The queue also predicts whether a restore will finish soon enough to beat prefill (`RestoreQueue.is_in_time`).
-
-`fetcher` owns one queue for each of the SSD, peers and S3, and `restorer` adds each running restore to one of them.
 """
 
 from __future__ import annotations

@@ -1,11 +1,8 @@
 """Fetches the chunks of one restore into RAM, ahead of their copies to the device.
 
-A background task acquires the chunks from the `ObjectFetcher` in prompt order. Acquiring a chunk starts or joins the
-fetches of its objects, and keeps those in RAM until they are released. The task runs as far ahead as the fetcher's
-memory limit allows. Meanwhile the restorer, which is the consumer, repeats two calls:
-
-1. `wait_for_chunk` returns the objects of the current chunk, the oldest one that it has not taken.
-2. `take_chunk` moves on to the next chunk, and makes the consumer responsible for releasing the one that it took.
+A background task acquires the chunks from the `ObjectFetcher` in prompt order, as far ahead as its memory limit allows.
+Meanwhile the restorer repeats two calls: `wait_for_chunk` for the oldest chunk that it has not taken, and `take_chunk`,
+after which it must release that chunk itself.
 """
 
 from __future__ import annotations

@@ -1,14 +1,10 @@
 """Runs one restore: fetches stored KV cache chunks and loads them into the engine in prompt order.
 
-A "plan" in this module is a `RestorePlan`, not the router's plan. It lists one request's chunks, and for each the layer
-groups to load. `manager` passes it to `ChunkRestorer.restore` on the event loop. Fetches run as far ahead as a memory
-limit allows, so they overlap with the copies to the device, and a few of those copies overlap each other:
+Fetches run as far ahead as a memory limit allows, so they overlap with the copies to the device, and a few of those
+copies overlap each other:
 
     SSD, peers, S3 ──── ReadAhead ────▶ RAM ──── _Loader ────▶ device
                      chunks 5 to 12           chunks 1 to 4
-
-Plans compete for bandwidth, so each enters a `RestoreQueue`, in which only the plan with the least remaining time may
-start fetches. The SSD, peers and S3 each have a queue. A plan uses that of the farthest one that it needs.
 
 The main loop is in `ChunkRestorer._run`. A plan ends early, at the last loaded chunk, if an object cannot be fetched,
 if the caller stops it, or if its `RestoreDeadline` finds that prefill has become the better choice.

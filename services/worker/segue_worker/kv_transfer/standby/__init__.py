@@ -1,7 +1,5 @@
 """Standby copies: a long conversation's KV cache in a second worker's RAM, so that a crash needs no download.
 
-The worker that runs a conversation is its primary, and the one that keeps the copy is its standby.
-
     primary                                                        standby
     conversations --> primary == "keep these tokens' chunks" ====> copies --> pinned in RAM --> heartbeats
                       RAM, SSD <== reads of the missing objects ==

@@ -322,7 +322,7 @@ class StandbyCopies:
         """Read an object and pin it. Return False if no source has it, and raise the error of a source that fails."""
         ram = self._tiers.local.ram
         timeout_s = self._restore_reads.timeout_s(request.size)
-        for source, expected in self._tiers.candidates(request):
+        for source, expected in self._tiers.read_candidates(request):
             if transfer.is_set():
                 break
             reading = self._executor.submit(

@@ -1,7 +1,7 @@
 """The storage tiers for KV cache outside the device: host RAM, local SSD, peer workers and S3.
 
-A chunk is stored as one object per layer group (see `segue.continuation`). Every object passes through RAM, and is
-verified there. The tiers' own reads, writes and allocations block, so they run on threads and never on the event loop.
+Every object passes through RAM, and is verified there. The tiers' own reads, writes and allocations block, so they run
+on threads and never on the event loop.
 
                      ┌──▶ SSD
     device ◀──▶ RAM ◀┼──▶ S3
@@ -20,6 +20,11 @@ Reading from them:
 - `shared_reads` has the threads, cooldowns and limits that all such reads share.
 - `verification` reads an object into RAM, and checks it there.
 
-To add a tier, implement `base.StorageTier` (or `base.Source` if it is read-only), add a `TierKind`, and add it to the
-`harness` fixture of the conformance tests. Then follow the steps at the top of `tier_set`.
+To add a tier:
+
+1. Implement `base.StorageTier`, or `base.Source` if it is read-only. Add a `TierKind` and a `Tier` of the same name,
+   and add the tier to the `harness` fixture of the conformance tests.
+2. In `tier_set`, open it in `open_tiers`, and list it in `TierSet.read_candidates`, `meters`, `export` and `aclose`.
+   Give a remote tier an entry in `_REMOTE_PENALTY`. Restores then use it like any other.
+3. If it is a cache, fill it in `LocalCache.write_behind`, which receives every checkpointed or downloaded object.
 """

@@ -44,7 +44,7 @@ from segue.continuation.objects import object_key
 from segue_worker.kv_transfer.tiers.errors import SizeMismatchError
 from segue_worker.read_cost import CostMeter
 
-Parts = Sequence[memoryview]
+Buffers = Sequence[memoryview]
 """An object's bytes as consecutive C-contiguous buffers, so that writing needs no concatenation."""
 
 ANY_CONTENT = "0" * 64
@@ -52,7 +52,7 @@ ANY_CONTENT = "0" * 64
 
 
 class TierKind(enum.Enum):
-    """The storage medium of a tier."""
+    """The storage medium of a tier. The protocol's `Tier` has members of the same names, and others such as GPU."""
 
     RAM = "ram"
     SSD = "ssd"
@@ -197,7 +197,7 @@ class Source(Protocol):
 class StorageTier(Source, Protocol):
     """A `Source` that can also be written."""
 
-    def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
+    def put(self, key: ObjectKey, buffers: Buffers, *, timeout_s: float) -> StoredObject:
         """Store an object, and return once it can be read.
 
         An existing object is kept. Keys contain the content hash, so it has the same bytes.
@@ -216,6 +216,6 @@ class StorageTier(Source, Protocol):
         ...
 
 
-def size_of(parts: Parts) -> int:
-    """Return the total size of the parts in bytes."""
-    return sum(part.nbytes for part in parts)
+def size_of(buffers: Buffers) -> int:
+    """Return the total size of the buffers in bytes."""
+    return sum(buffer.nbytes for buffer in buffers)

@@ -1,14 +1,11 @@
 """Reads one KV cache object into RAM from the first of several sources that delivers it intact.
 
-Restores and uploads run a `HedgedRead` on the event loop for each object that is not in RAM. The reads themselves run
-on the threads of `SharedReads`. Sources are tried best first. If one fails, lacks the object or returns corrupt bytes,
-the next starts at once. If one is only unusually slow, the read is hedged: the next source starts as well, the first
-result wins, and the other read is cancelled.
+A `HedgedRead` runs on the event loop, and its reads on the threads of `SharedReads`. Sources are tried best first. If
+one fails, lacks the object or returns corrupt bytes, the next starts at once. If one is only unusually slow (see
+`hedging`), the read is hedged: the next source starts as well, the first result wins, and the other read is cancelled.
 
     peer  ├──────────────────────────────╳ cancelled, and avoided for a cooldown
     S3    ·· hedge delay ··├─────────────┤ delivers the object
-
-**Hedge delay.** It is the read's predicted time, multiplied by a factor that is learned from recent reads.
 
 **Cooldown.** A source that has failed or lost to a hedge is avoided for a few seconds, so an outage delays one request
 and not all. A remote source is then skipped. The SSD is only tried last, because it often has the only copy, and can
@@ -19,8 +16,6 @@ lose a hedge just by being busy.
 **Hedge limit.** The worker has `max_hedges` slots, and a hedge starts only if one is free. An object with n running
 reads holds n - 1 slots. A cancelled read holds none. It stops at its next bytes, so it lasts only if its source has
 hung, which is when the other objects need the slots.
-
-A successful read gives a `BorrowedObject`, which stays in RAM until its holder releases it.
 """
 
 from __future__ import annotations

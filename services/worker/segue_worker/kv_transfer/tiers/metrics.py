@@ -1,8 +1,4 @@
-"""The Prometheus metrics that the storage tiers share. A worker exports them with a `tier` label.
-
-Each dataclass field is one metric. `counter(help)` and `gauge(help)` declare an integer that starts at 0, and
-`counter_by(label, values, help)` declares a dict with one such counter for each value of a label.
-"""
+"""The Prometheus metrics that the storage tiers share. A worker exports them with a `tier` label."""
 
 from __future__ import annotations
 

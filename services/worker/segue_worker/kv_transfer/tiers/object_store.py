@@ -1,9 +1,5 @@
 """The durable tier: KV cache chunks in an S3 bucket that all workers share.
 
-The checkpointer's threads write objects, and the threads of restores read them. Every call blocks, is thread-safe, and
-raises a `TierError` if it fails or times out. Reads deliver unchecked bytes, and the caller reports bad ones to
-`reject`. A call can consist of several HTTP requests, which share a deadline through an `_Operation`.
-
 Objects are read as parallel ranges. Each is written with one PUT, since stores bill every request, unless it is so
 large that one connection would hold up a drain. Reads and writes use separate thread pools, so that checkpoints cannot
 starve restores. Failed requests are retried with backoff within the call's timeout.
@@ -42,7 +38,7 @@ from segue.continuation.keys import ObjectKey
 from segue.s3.client import MAX_ATTEMPTS, RETRY_BACKOFF, Download, S3Client
 from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreError, StoreResponseError, StoreTimeoutError
 from segue.s3.settings import S3Config
-from segue_worker.kv_transfer.tiers.base import Parts, StoredObject, TierKind, Transfer
+from segue_worker.kv_transfer.tiers.base import Buffers, StoredObject, TierKind, Transfer
 from segue_worker.kv_transfer.tiers.errors import (
     AbortedError,
     AccessRefusedError,
@@ -78,7 +74,7 @@ _MAX_REMEMBERED_LOSSES = 4_096
 
 
 class _Operation:
-    """The deadline and cancellation state that all requests of one tier call share."""
+    """The deadline and cancellation state that all HTTP requests of one tier call share."""
 
     def __init__(self, name: str, timeout_s: float, transfer: Transfer | None = None) -> None:
         self.name = name
@@ -212,13 +208,13 @@ class ObjectStoreTier:
         """Return the object's size, or None if it does not exist."""
         return self._stat(key.text, timeout_s)
 
-    def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
-        """Upload an object unless it exists. `parts` are its consecutive buffers, and unrelated to multipart uploads.
+    def put(self, key: ObjectKey, buffers: Buffers, *, timeout_s: float) -> StoredObject:
+        """Upload an object unless it exists.
 
         Raises:
             SizeMismatchError: If an existing object of the wrong size cannot be replaced.
         """
-        body = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
+        body = buffers[0] if len(buffers) == 1 else memoryview(b"".join(buffers))
         stored = self._ensure_stored(key.text, body, timeout_s)
         if stored.created:
             self.counts.record_write(body.nbytes)

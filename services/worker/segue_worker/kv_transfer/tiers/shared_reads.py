@@ -1,18 +1,14 @@
 """The threads and limits that all of a worker's reads from the SSD, peers and S3 share.
 
-A `HedgedRead` brings one object into RAM. It submits a `SourceRead` for one source, and if that is slow, a second one
-for another source, which is called a hedge. `SharedReads` runs them all, and keeps the state that spans objects:
+`SharedReads` runs the reads of every `HedgedRead`, and keeps the cooldowns and hedge slots that `hedged_read`
+describes.
 
-- The bytes being read from each kind of tier. Peers and S3 are separate links, and once the better link is in use, each
-  further read goes to the link that is predicted to finish it first. A long restore thus gets both bandwidths.
-- Cooldowns. A source that has failed or lost to a hedge is avoided for a few seconds.
-- The number of hedge slots in use. There are `max_hedges`, and a hedge starts only if one is free.
-- The running reads, so that a purge can wait for those of its tenant.
+It also counts the bytes being read from each kind of tier. Peers and S3 are separate links, and once the better link is
+in use, each further read goes to the link that is predicted to finish it first. A long restore thus gets both
+bandwidths.
 
 Each read has its own time limit, which starts when a thread begins the read and grows with the object's size. A read
 that is waiting for a thread times out only if the reads ahead of it have overrun their limits.
-
-A `ReadCandidate` is a pair of a source and the copy of the object to ask it for.
 """
 
 from __future__ import annotations

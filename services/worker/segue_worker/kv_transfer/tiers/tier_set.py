@@ -1,24 +1,7 @@
 """Opens a worker's KV cache storage tiers, and decides in which order they are tried for an object.
 
-`storage` calls `open_tiers` at startup. Restores and uploads then describe each object that they need in an
-`ObjectRequest`, and get its possible sources from `TierSet.candidates`. A candidate here is a source and the copy to
-ask it for, and is unrelated to the router's candidates.
-
-Three types describe a tier:
-
-    Source     the object that reads from it: the SSD, S3, or one peer. RAM is where reads go, so it has no source.
-    TierKind   the enum for RAM, SSD, PEER and OBJECT (S3) inside the worker
-    Tier       the enum in messages to routers, which has these members and others, such as GPU
-
 Sources are ranked by their predicted read time, which each tier's `CostMeter` learns from its reads. Routers get these
 estimates only once a meter has samples, so `storage` runs `TierSet.measure_store` to probe S3 until it answers.
-
-To add a tier:
-
-1. Implement it in `segue_worker.kv_transfer.tiers`, with a `TierKind` and a `Tier` of the same name.
-2. Open it in `open_tiers`, and list it in `TierSet.candidates`, `meters`, `export` and `aclose`. Give a remote tier
-   an entry in `_REMOTE_PENALTY`. Restores then use it like any other, and try the next source if it is slow.
-3. If it is a cache, fill it in `LocalCache.write_behind`, which receives every checkpointed or downloaded object.
 """
 
 from __future__ import annotations
@@ -117,7 +100,7 @@ class TierSet:
     peers: PeerDirectory
     store: ObjectStoreTier
 
-    def candidates(self, request: ObjectRequest) -> list[ReadCandidate]:
+    def read_candidates(self, request: ObjectRequest) -> list[ReadCandidate]:
         """List the sources from which an object can be read into RAM, best first."""
         candidates: list[ReadCandidate] = []
         ssd = self.local.ssd

@@ -92,7 +92,7 @@ def chunk() -> Sample:
 
 
 def put(harness: Harness, encoded: EncodedObject):
-    return harness.writer.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    return harness.writer.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
 
 
 def flip_bit(data: bytes) -> bytes:
@@ -284,7 +284,7 @@ def test_a_tier_measures_itself_and_refuses_calls_once_closed(request, fixture, 
     with pytest.raises(TierClosedError):
         read(tier, expected)
     with pytest.raises(TierClosedError):
-        tier.put(encoded.key, encoded.parts, timeout_s=1)
+        tier.put(encoded.key, encoded.buffers, timeout_s=1)
 
 
 # The remaining tests apply to the SSD tier, which has a capacity.
@@ -297,7 +297,7 @@ def test_capacity_is_exact_across_restarts(open_bounded_tier):
     for round_ in range(3):
         for seed in range(8):
             encoded, _ = sample(30_000 + 8 * round_ + seed)
-            tier.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+            tier.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
             assert tier.used == len(tier.objects()) * size <= cap
         keys_before = tier.objects()
         tier = open_bounded_tier(cap)
@@ -309,10 +309,10 @@ def test_unused_object_is_evicted_first(open_bounded_tier):
     objects = [sample(50_000 + seed) for seed in range(4)]
     tier = open_bounded_tier(3 * objects[0].encoded.size)
     for encoded, _ in objects[:3]:
-        tier.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+        tier.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
     for _, expected in (objects[0], objects[2]):
         read(tier, expected)
-    tier.put(objects[3].encoded.key, objects[3].encoded.parts, timeout_s=TIMEOUT_S)
+    tier.put(objects[3].encoded.key, objects[3].encoded.buffers, timeout_s=TIMEOUT_S)
     assert set(tier.objects()) == {objects[index].encoded.key for index in (0, 2, 3)}
 
 
@@ -320,9 +320,9 @@ def test_oversized_object_is_refused_without_evicting(open_bounded_tier):
     small = sample(60_000, tokens=range(16))
     large = sample(60_001)
     tier = open_bounded_tier(large.encoded.size - 1)
-    tier.put(small.encoded.key, small.encoded.parts, timeout_s=TIMEOUT_S)
+    tier.put(small.encoded.key, small.encoded.buffers, timeout_s=TIMEOUT_S)
     with pytest.raises(TierFullError):
-        tier.put(large.encoded.key, large.encoded.parts, timeout_s=TIMEOUT_S)
+        tier.put(large.encoded.key, large.encoded.buffers, timeout_s=TIMEOUT_S)
     assert tier.objects() == (small.encoded.key,)
 
 
@@ -339,7 +339,7 @@ def test_concurrent_reads_writes_and_evictions(open_bounded_tier):
                 encoded, expected = rng.choice(objects)
                 try:
                     if rng.random() < 0.5:
-                        seen["created"] += tier.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).created
+                        seen["created"] += tier.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S).created
                     else:
                         assert delivers(tier, encoded, expected)
                         seen["read"] += 1

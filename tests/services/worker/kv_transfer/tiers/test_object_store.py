@@ -65,7 +65,7 @@ def proxied(link: FaultyLink, store_config: S3Config) -> Iterator[ObjectStoreTie
 @pytest.fixture
 def large(store: ObjectStoreTier):
     encoded, expected = sample(time.monotonic_ns(), group=LARGE)
-    store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    store.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
     return Sample(encoded, expected)
 
 
@@ -203,7 +203,7 @@ def test_abort_ends_calls_to_a_frozen_store(store_config: S3Config, large, huge,
             if call == "read":
                 result = caller.submit(read, store, large.expected, NEVER_S)
             else:
-                result = caller.submit(store.put, huge.encoded.key, huge.encoded.parts, timeout_s=NEVER_S)
+                result = caller.submit(store.put, huge.encoded.key, huge.encoded.buffers, timeout_s=NEVER_S)
             with frozen.accept()[0] as connection:
                 connection.recv(1)
                 store.abort()
@@ -217,7 +217,7 @@ def test_corrupt_object_is_emptied_so_that_a_put_replaces_it(store: ObjectStoreT
         read(store, expected)
     assert store.stat(encoded.key, timeout_s=TIMEOUT_S).size == 0
     assert store.take_lost(encoded.key.text) and not store.take_lost(encoded.key.text)
-    store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    store.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
     assert delivers(store, encoded, expected)
 
 
@@ -240,7 +240,7 @@ def test_wrong_secret(store_config: S3Config, large) -> None:
     for work in (
         store.check,
         lambda: read(store, large.expected),
-        lambda: store.put(sample(5).encoded.key, sample(5).encoded.parts, timeout_s=TIMEOUT_S),
+        lambda: store.put(sample(5).encoded.key, sample(5).encoded.buffers, timeout_s=TIMEOUT_S),
     ):
         with pytest.raises(AccessRefusedError, match="secret key"):
             work()
@@ -284,11 +284,11 @@ def test_put_overwrites_a_wrong_sized_object(store: ObjectStoreTier, raw_client,
     """Some stores keep an empty object when a writer dies, which must not block the key forever."""
     encoded, expected = sample(time.monotonic_ns())
     raw_client.put_object(store.bucket, encoded.key.text, io.BytesIO(leftover), len(leftover))
-    stored = store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    stored = store.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
     assert not stored.created and stored.size == encoded.size
     assert delivers(store, encoded, expected)
     with patch.object(store._client, "put", wraps=store._client.put) as put:
-        assert store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S) == stored
+        assert store.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S) == stored
     assert [call.kwargs["overwrite"] for call in put.call_args_list] == [False]
 
 
@@ -298,11 +298,11 @@ def test_put_is_idempotent_after_a_lost_response(
     encoded, _ = sample(time.monotonic_ns())
     link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
     with pytest.raises(TierTimeoutError):
-        proxied.put(encoded.key, encoded.parts, timeout_s=1.0)
+        proxied.put(encoded.key, encoded.buffers, timeout_s=1.0)
     wait_until(lambda: store.stat(encoded.key, timeout_s=TIMEOUT_S))
     link.apply(lambda proxy: proxy.heal())
     link.apply(lambda proxy: proxy.reset())
-    again = proxied.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    again = proxied.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
     assert not again.created and again.size == encoded.size
 
 
@@ -349,8 +349,8 @@ def test_multipart_put_is_skipped_if_the_object_exists(
     encoded, expected = huge
     multipart.remove(encoded.key, timeout_s=TIMEOUT_S)
     with patch.object(S3Client, "upload_part", autospec=True, side_effect=S3Client.upload_part) as upload_part:
-        first = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
-        again = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+        first = multipart.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
+        again = multipart.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
     assert first.created and not again.created and upload_part.call_count == 3
     assert delivers(multipart, encoded, expected)
     assert unfinished_uploads(store_config, encoded.key) == 0
@@ -361,7 +361,7 @@ def test_multipart_put_overwrites_a_wrong_sized_object(
 ) -> None:
     encoded, expected = huge
     raw_client.put_object(multipart.bucket, encoded.key.text, io.BytesIO(b""), 0)
-    assert multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).size == encoded.size
+    assert multipart.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S).size == encoded.size
     read(multipart, expected)
     assert unfinished_uploads(store_config, encoded.key) == 0
 
@@ -373,7 +373,9 @@ def test_exactly_one_concurrent_multipart_put_creates_the_object(
     multipart.remove(encoded.key, timeout_s=TIMEOUT_S)
     results = []
     threads = [
-        threading.Thread(target=lambda: results.append(multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)))
+        threading.Thread(
+            target=lambda: results.append(multipart.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S))
+        )
         for _ in range(3)
     ]
     for thread in threads:
@@ -393,7 +395,7 @@ def test_failed_multipart_put_leaves_no_object(
     multipart.remove(encoded.key, timeout_s=TIMEOUT_S)
     link.apply(lambda proxy: proxy.cut_after(1_000_000, frozenset({Direction.UP})))
     with pytest.raises(TierError):
-        multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+        multipart.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
     link.apply(lambda proxy: proxy.heal())
     assert multipart.stat(encoded.key, timeout_s=TIMEOUT_S) is None
-    assert multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).created
+    assert multipart.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S).created

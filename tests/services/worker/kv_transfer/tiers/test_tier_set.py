@@ -21,14 +21,14 @@ async def test_sources_are_listed_by_their_penalized_cost(start_worker, catalog,
     first = model.ranges(PROMPT)[0]
     group = model.layout.groups[0]
     local = ObjectRequest(object_metadata(first, group), group, first.tokens)
-    assert tiers.candidates(local) == []
+    assert tiers.read_candidates(local) == []
     await worker.save()
     (key,) = worker.ssd.find(*local.id)
     request = replace(local, s3_content_id="ab" * 32, holders=("worker", "unknown", "other"))
 
     def order(ssd_ms: float) -> list[tuple[str, str]]:
         fix_latency(tiers.meters()[Tier.SSD], ssd_ms)
-        return [(source.kind.value, expected.key.content_id) for source, expected in tiers.candidates(request)]
+        return [(source.kind.value, expected.key.content_id) for source, expected in tiers.read_candidates(request)]
 
     # A peer takes 2 ms and S3 takes 5 ms, which their penalties raise to 4 ms and 20 ms.
     ssd = ("ssd", key.content_id)

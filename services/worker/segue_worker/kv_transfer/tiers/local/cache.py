@@ -4,13 +4,8 @@ Objects enter RAM first, from the device or another tier. The checkpointer and r
 background threads write the objects to the SSD. A slow or hung disk therefore delays no request. It only ends up with
 fewer objects. Neither tier is durable.
 
-A reader "borrows" an object in RAM, which protects it from eviction until the reader releases it. A borrow is
-a "use" (`is_use`) if a request needs the object. Only a use counts as a cache hit and makes the object stay longer.
-
 When the disk falls behind, writes are dropped. A chunk is useless without its parent, so the descendants of a dropped
 chunk are dropped too, until the disk has caught up. The SSD thus keeps the start of a prefix, and not scattered chunks.
-
-Purges and expiry call `remove`. Both tiers report every change to `journal`, from which heartbeats inform the routers.
 """
 
 from __future__ import annotations

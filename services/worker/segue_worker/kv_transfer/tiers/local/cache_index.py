@@ -1,7 +1,5 @@
 """The index of the RAM or the SSD tier: which objects it has, and how many bytes they take.
 
-Each of the two tiers owns one `CacheIndex`, and uses it under its own lock. `eviction` decides which object goes first.
-
 Readers borrow objects, and a borrowed object is never evicted. Deleting an entry takes two calls, because it may still
 have readers:
 

@@ -1,7 +1,6 @@
 """The eviction order of the RAM and SSD tiers. This module does no I/O and reads no clock.
 
-A tier's `CacheIndex` keeps an `EvictionOrder` up to date, and asks it for a victim when the tier is full. The choice
-has two steps.
+When a tier is full, its victim is chosen in two steps.
 
 **Within each tenant,** GreedyDual-Size-Frequency (Cherkasova, 1998) finds the least valuable object. An object's value
 is `clock + uses * reload cost / size`, computed when it is added and whenever its last reader finishes. The clock is

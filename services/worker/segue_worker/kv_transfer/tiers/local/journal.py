@@ -1,8 +1,7 @@
 """Tracks which KV cache objects the RAM and SSD tiers hold, so that heartbeats can report them in bounded pieces.
 
-The tiers call `record` from any thread. For each heartbeat, the worker calls `report` with that router's cursor, which
-says what the router has received. A new router gets a snapshot, the list of all objects. That list is paginated: each
-report has one page of it, newest objects first. Every report also has the changes since the last. With 5,000 objects:
+A new router gets a snapshot, the list of all objects. That list is paginated: each report has one page of it, newest
+objects first. Every report also has the changes since the last. With 5,000 objects:
 
     report 1   reset, the newest 2,048 objects
     report 2   the next 2,048 objects, and the changes since report 1

@@ -10,18 +10,13 @@ commits it. Readers then borrow the object where it lies, and trust it: bytes ar
 The memory is larger than the tier's capacity. The surplus lets transfers go on while everything else is borrowed, and
 makes up for fragmentation. Objects beyond the capacity are evicted as soon as they are released.
 
-Each object lies in one extent, a contiguous range of the memory that `Extents` hands out. The free ranges are holes.
-An allocation can evict objects for two reasons:
+Each object lies in one contiguous range of the memory, and the free ranges are holes. An allocation can evict objects
+for two reasons:
 
 1. The tier would exceed its capacity. `CacheIndex` counts the bytes, and `EvictionOrder` picks the least valuable.
 2. No hole is large enough. `Extents` then picks the objects next to a hole, whatever their value.
 
 A pinned object, which is part of a standby copy, is evicted only for the second reason, and only if nothing else helps.
-
-An object leaves in two steps, whether it is evicted or a caller removes it:
-
-1. It is taken out of the index and out of `_by_key`, so that lookups no longer find it (`_finish_removal`).
-2. Its bytes are freed (`_free_object`). That happens at once, or if it is borrowed, when its last reader releases it.
 """
 
 from __future__ import annotations

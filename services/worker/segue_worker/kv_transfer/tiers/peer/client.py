@@ -1,7 +1,7 @@
 """The peer tier: reads KV cache objects from another worker's RAM or SSD.
 
-`Peer` is the blocking `Source` for one worker, which restore threads use like any other tier. The reading thread itself
-receives the bytes into the buffer, so nothing writes there once the read has ended. All peers share one `PeerClient`.
+`Peer` is the blocking `Source` for one worker. The reading thread itself receives the bytes into the buffer, so nothing
+writes there once the read has ended. All peers share one `PeerClient`.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ the container's memory limit. `O_DIRECT` bypasses it, but needs memory, offsets 
 bytes. Of a file of 10,000 bytes, 8,192 are thus moved directly, and the last 1,808 go through the page cache.
 
 If the file system or the memory does not allow `O_DIRECT`, all bytes go through the page cache, and are dropped from it
-afterwards. The system calls run inside `StallWatch.call`, so that another thread notices if they hang.
+afterwards.
 """
 
 from __future__ import annotations

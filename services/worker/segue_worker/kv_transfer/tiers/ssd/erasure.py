@@ -1,12 +1,7 @@
 """Erases tenants' files from a chunk directory, including those that the SSD tier's index does not know.
 
-`cleanup.eraser` calls these functions on its disk thread, to carry out purges. Each purge has a serial number, and the
-file `purges` records the last one applied for each owner, so that a restarted worker can tell which ones it has missed.
-These paths of the directory matter here:
-
-    v1/MODEL/OWNER/CHUNK/...  the objects (v1 is `KEY_VERSION`)
-    tmp/                      files that are being written
-    quarantine/               corrupt files, kept for inspection
+The file `purges` records the serial of the last purge that was applied for each owner, so that a restarted worker can
+tell which ones it has missed. `files` shows the directory's layout.
 
 The caller must hold the directory's lock. All functions block, and may raise `OSError` unless they say otherwise.
 """

@@ -11,9 +11,6 @@ A file is written in tmp/ and renamed into place, so a crash of the process leav
 are not synced: a power loss may lose or damage recent ones, which verification then rejects.
 
 An object's path is v1/FINGERPRINT/OWNER/CHUNK_HASH/LAYER_GROUP/CONTENT_ID.safetensors.
-
-System calls run inside `StallWatch.call`, so that another thread notices if they hang. Objects are read and written
-through `DirectFile`, which bypasses the kernel's page cache where it can.
 """
 
 from __future__ import annotations
@@ -33,7 +30,7 @@ from segue.continuation.errors import IdentityError
 from segue.continuation.keys import KEY_VERSION, SUFFIX, ObjectKey
 from segue.disk import sync_to_disk
 from segue_worker.daemon_executor import DaemonExecutor
-from segue_worker.kv_transfer.tiers.base import Parts
+from segue_worker.kv_transfer.tiers.base import Buffers
 from segue_worker.kv_transfer.tiers.errors import DirectoryError, DirectoryInUseError
 from segue_worker.kv_transfer.tiers.ssd.direct_io import DirectFile
 from segue_worker.kv_transfer.tiers.ssd.stall_watch import StallWatch
@@ -217,15 +214,15 @@ class DirectoryFiles:
             except OSError:
                 return []
 
-    def write_temporary(self, parts: Parts) -> Path:
+    def write_temporary(self, buffers: Buffers) -> Path:
         """Write a new file in tmp/ and return its path. On failure, delete it and raise `OSError`."""
         path = self._tmp / uuid.uuid4().hex
         with self._watch.call():
             fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             with closing(DirectFile(fd, self._watch)) as file:
-                for part in parts:
-                    file.write(part.cast("B"))
+                for buffer in buffers:
+                    file.write(buffer.cast("B"))
         except BaseException:
             self.delete_temporary(path)
             raise

@@ -11,8 +11,8 @@ as busy while one thread changes its file:
 
 `hide`, for purges and expiry, stops halfway: its keys stay busy until a later `delete_hidden` deletes their files.
 
-The index (`CacheIndex`) counts bytes and readers. A file can be deleted while a reader has it open, so the bytes of an
-entry that is `removed` count against the capacity until its last reader has finished.
+A file can be deleted while a reader has it open. Its bytes then count against the capacity until its last reader has
+finished.
 
 The tier survives three kinds of disk trouble, and raises a `TierError` so that callers carry on with other tiers:
 
@@ -38,7 +38,7 @@ from segue.continuation.hashing import content_id_of
 from segue.continuation.keys import ObjectKey
 from segue.service.logs import RateLimitedLogger, get_logger
 from segue_worker.daemon_executor import DaemonExecutor
-from segue_worker.kv_transfer.tiers.base import Parts, StoredObject, TierKind, Transfer, size_of
+from segue_worker.kv_transfer.tiers.base import Buffers, StoredObject, TierKind, Transfer, size_of
 from segue_worker.kv_transfer.tiers.errors import (
     AbortedError,
     DirectoryError,
@@ -281,9 +281,9 @@ class SsdTier:
 
     # --- Writing ---
 
-    def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
-        """Write an object unless it is already stored. `parts` are its bytes, ideally as one page-aligned buffer."""
-        size = size_of(parts)
+    def put(self, key: ObjectKey, buffers: Buffers, *, timeout_s: float) -> StoredObject:
+        """Write an object unless it is already stored. One page-aligned buffer is the fastest to write."""
+        size = size_of(buffers)
         self._check_usable()
         if self._was_deleted_from_outside(key):
             self._recover(timeout_s)
@@ -298,7 +298,7 @@ class SsdTier:
 
         try:
             self._reserve_space(key, size)
-            self._write(key, parts, size)
+            self._write(key, buffers, size)
         except BaseException as error:
             self._clear_busy(key)
             if isinstance(error, OSError):
@@ -339,11 +339,11 @@ class SsdTier:
             if not self._evict_one():
                 return False
 
-    def _write(self, key: ObjectKey, parts: Parts, size: int) -> None:
+    def _write(self, key: ObjectKey, buffers: Buffers, size: int) -> None:
         """Write and index an object's file, and on success clear its busy mark. Always release the reserved space."""
         written = False
         try:
-            temporary = self._files.write_temporary(parts)
+            temporary = self._files.write_temporary(buffers)
             try:
                 self._check_open()
                 self._files.rename_into_place(temporary, key)

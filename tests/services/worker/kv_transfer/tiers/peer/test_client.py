@@ -66,7 +66,7 @@ def served(directory: SsdTier, tls) -> Iterator[ServedPeer]:
 @pytest.fixture
 def large(directory: SsdTier):
     encoded, expected = sample(time.monotonic_ns(), group=LARGE)
-    directory.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    directory.put(encoded.key, encoded.buffers, timeout_s=TIMEOUT_S)
     return Sample(encoded, expected)
 
 

@@ -39,7 +39,7 @@ def ram():
 @pytest.fixture
 def ssd(tmp_path):
     with closing(SsdTier(tmp_path, cap=1 << 30, stall_s=NEVER_S)) as tier:
-        tier.put(ON_SSD.key, ON_SSD.parts, timeout_s=30)
+        tier.put(ON_SSD.key, ON_SSD.buffers, timeout_s=30)
         yield tier
 
 

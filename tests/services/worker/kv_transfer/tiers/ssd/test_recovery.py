@@ -22,7 +22,7 @@ from tests.services.worker.kv_transfer.tiers.support.samples import sample
 
 def put(directory: SsdTier, seed: int) -> ObjectKey:
     encoded, _ = sample(seed)
-    assert directory.put(encoded.key, encoded.parts, timeout_s=5).created
+    assert directory.put(encoded.key, encoded.buffers, timeout_s=5).created
     return encoded.key
 
 

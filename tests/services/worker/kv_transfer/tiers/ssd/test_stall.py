@@ -25,7 +25,7 @@ KEYS = [encoded.key for encoded, _ in SAMPLES]
 
 
 def put(ssd: SsdTier, index: int) -> None:
-    ssd.put(KEYS[index], SAMPLES[index].encoded.parts, timeout_s=TIMEOUT_S)
+    ssd.put(KEYS[index], SAMPLES[index].encoded.buffers, timeout_s=TIMEOUT_S)
 
 
 def find(ssd: SsdTier, key: ObjectKey) -> tuple[ObjectKey, ...]:
@@ -91,7 +91,7 @@ def test_a_file_that_is_being_deleted_is_not_written_again_meanwhile(tmp_path: P
             with pytest.raises(MissingObjectError):
                 read(ssd, SAMPLES[0].expected)
             with pytest.raises(TierTimeoutError):
-                ssd.put(KEYS[0], SAMPLES[0].encoded.parts, timeout_s=0)
+                ssd.put(KEYS[0], SAMPLES[0].encoded.buffers, timeout_s=0)
             with pytest.raises(TierTimeoutError):
                 ssd.remove(KEYS[0], timeout_s=0)
         put(ssd, 0)

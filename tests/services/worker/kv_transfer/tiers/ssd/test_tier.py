@@ -58,7 +58,7 @@ def test_restart_indexes_objects_and_discards_other_files(tmp_path: Path) -> Non
     first = SsdTier(root, cap=1 << 30)
     samples = [sample(seed) for seed in range(5)]
     for encoded, _ in samples:
-        first.put(encoded.key, encoded.parts, timeout_s=5)
+        first.put(encoded.key, encoded.buffers, timeout_s=5)
     volume_id = first.volume_id
     used = first.used
     first.close()
@@ -77,7 +77,7 @@ def test_restart_with_a_smaller_capacity_evicts(tmp_path: Path) -> None:
     first = SsdTier(tmp_path, cap=1 << 30)
     samples = [sample(seed).encoded for seed in range(6)]
     for encoded in samples:
-        first.put(encoded.key, encoded.parts, timeout_s=5)
+        first.put(encoded.key, encoded.buffers, timeout_s=5)
     first.close()
     removed_keys: list[ObjectKey] = []
     second = SsdTier(tmp_path, cap=2 * samples[0].size, on_changed=on_removal(removed_keys))
@@ -98,7 +98,7 @@ def test_corrupt_file_is_set_aside_and_reported(tmp_path: Path) -> None:
     removed_keys: list[ObjectKey] = []
     directory = SsdTier(tmp_path, cap=1 << 30, on_changed=on_removal(removed_keys))
     encoded, expected = sample(1)
-    directory.put(encoded.key, encoded.parts, timeout_s=5)
+    directory.put(encoded.key, encoded.buffers, timeout_s=5)
     path = tmp_path / encoded.key.text
     data = bytearray(path.read_bytes())
     data[-1] ^= 1
@@ -114,7 +114,7 @@ def test_corrupt_file_is_set_aside_and_reported(tmp_path: Path) -> None:
     with pytest.raises(MissingObjectError):
         read(directory, expected)
     # A good copy may take its place.
-    assert directory.put(encoded.key, encoded.parts, timeout_s=5).created
+    assert directory.put(encoded.key, encoded.buffers, timeout_s=5).created
     read(directory, expected)
     directory.close()
 
@@ -123,7 +123,7 @@ def test_only_the_latest_corrupt_files_are_kept(tmp_path: Path) -> None:
     directory = SsdTier(tmp_path, cap=1 << 30)
     for seed in range(20):
         encoded, expected = sample(seed)
-        directory.put(encoded.key, encoded.parts, timeout_s=5)
+        directory.put(encoded.key, encoded.buffers, timeout_s=5)
         (tmp_path / encoded.key.text).write_bytes(b"x")
         with pytest.raises(SizeMismatchError):
             read(directory, expected)
@@ -136,7 +136,7 @@ def test_externally_deleted_file_is_dropped_from_the_index(tmp_path: Path) -> No
     removed_keys: list[ObjectKey] = []
     directory = SsdTier(tmp_path, cap=1 << 30, on_changed=on_removal(removed_keys))
     encoded, expected = sample(1)
-    directory.put(encoded.key, encoded.parts, timeout_s=5)
+    directory.put(encoded.key, encoded.buffers, timeout_s=5)
     (tmp_path / encoded.key.text).unlink()
     with pytest.raises(MissingObjectError):
         read(directory, expected)
@@ -149,10 +149,10 @@ def test_eviction_skips_borrowed_and_reused_files(tmp_path: Path) -> None:
     size = samples[0].encoded.size
     directory = SsdTier(tmp_path, cap=3 * size)
     for encoded, _ in samples[:3]:
-        directory.put(encoded.key, encoded.parts, timeout_s=5)
+        directory.put(encoded.key, encoded.buffers, timeout_s=5)
     with directory.open(samples[0].encoded.key):
         read(directory, samples[1].expected)  # This leaves only the third file unused.
-        directory.put(samples[3].encoded.key, samples[3].encoded.parts, timeout_s=5)
+        directory.put(samples[3].encoded.key, samples[3].encoded.buffers, timeout_s=5)
     assert set(directory.objects()) == {samples[0].encoded.key, samples[1].encoded.key, samples[3].encoded.key}
     directory.close()
 
@@ -162,13 +162,13 @@ def test_write_is_refused_when_all_files_are_borrowed(tmp_path: Path) -> None:
     directory = SsdTier(tmp_path, cap=2 * samples[0].encoded.size)
     held = ExitStack()
     for encoded, _ in samples[:2]:
-        directory.put(encoded.key, encoded.parts, timeout_s=5)
+        directory.put(encoded.key, encoded.buffers, timeout_s=5)
         held.enter_context(directory.open(encoded.key))
     with pytest.raises(TierFullError, match="nothing more can be evicted"):
-        directory.put(samples[2].encoded.key, samples[2].encoded.parts, timeout_s=5)
+        directory.put(samples[2].encoded.key, samples[2].encoded.buffers, timeout_s=5)
     assert directory.counts.errors["full"] == 1 and directory.used == bytes_on_disk(tmp_path)
     held.close()
-    directory.put(samples[2].encoded.key, samples[2].encoded.parts, timeout_s=5)
+    directory.put(samples[2].encoded.key, samples[2].encoded.buffers, timeout_s=5)
     directory.close()
 
 
@@ -178,7 +178,7 @@ def test_keep_free_is_respected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     directory = SsdTier(tmp_path, cap=1 << 30, keep_free=1_000)
     monkeypatch.setattr(ssd_files.DirectoryFiles, "free_bytes", lambda self: 1_000 + 2 * size - bytes_on_disk(tmp_path))
     for encoded in samples:
-        directory.put(encoded.key, encoded.parts, timeout_s=5)
+        directory.put(encoded.key, encoded.buffers, timeout_s=5)
         assert directory.used == bytes_on_disk(tmp_path) <= 2 * size
     assert directory.occupancy().evicted_objects == 2
     directory.close()
@@ -188,7 +188,7 @@ def test_keep_free_is_respected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 def test_a_full_disk_in_the_middle_of_a_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     samples = [sample(seed).encoded for seed in range(3)]
     directory = SsdTier(tmp_path, cap=1 << 30, full_cooldown_s=0.0)
-    directory.put(samples[0].key, samples[0].parts, timeout_s=5)
+    directory.put(samples[0].key, samples[0].buffers, timeout_s=5)
     pwritev = os.pwritev
 
     def full(fd: int, *_: object) -> None:
@@ -197,12 +197,12 @@ def test_a_full_disk_in_the_middle_of_a_write(tmp_path: Path, monkeypatch: pytes
 
     monkeypatch.setattr(os, "pwritev", full)
     with pytest.raises(TierFullError):
-        directory.put(samples[1].key, samples[1].parts, timeout_s=5)
+        directory.put(samples[1].key, samples[1].buffers, timeout_s=5)
     # The tier freed space and deleted the partial file.
     assert directory.counts.errors["disk_full"] == 1 and directory.occupancy().evicted_objects == 1
     assert directory.used == bytes_on_disk(tmp_path) == 0 and not list((tmp_path / "tmp").iterdir())
     monkeypatch.setattr(os, "pwritev", pwritev)
-    assert directory.put(samples[1].key, samples[1].parts, timeout_s=5).created
+    assert directory.put(samples[1].key, samples[1].buffers, timeout_s=5).created
     directory.close()
 
 
@@ -217,7 +217,7 @@ def test_writes_are_suspended_after_a_full_disk(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(os, "pwritev", full)
     for seed in range(5):
         with pytest.raises(TierFullError):
-            directory.put(sample(seed).encoded.key, sample(seed).encoded.parts, timeout_s=5)
+            directory.put(sample(seed).encoded.key, sample(seed).encoded.buffers, timeout_s=5)
     # Only the first write reaches the disk. The other four are refused during the cooldown.
     assert attempts["writes"] == directory.counts.errors["disk_full"] == 1 and directory.counts.errors["full"] == 4
     directory.close()
@@ -239,7 +239,7 @@ class SsdMachine(RuleBasedStateMachine):
     def put(self, index: int) -> None:
         encoded, _ = self.SAMPLES[index]
         try:
-            self.directory.put(encoded.key, encoded.parts, timeout_s=5)
+            self.directory.put(encoded.key, encoded.buffers, timeout_s=5)
             assert encoded.key in self.directory.objects()
         except TierFullError:
             borrowed = sum(len(data) for data, *_ in self.held)
@@ -328,7 +328,7 @@ print("ready", flush=True)
 seed = int(sys.argv[3])
 while True:
     encoded, _ = sample(seed)
-    directory.put(encoded.key, encoded.parts, timeout_s=5)
+    directory.put(encoded.key, encoded.buffers, timeout_s=5)
     print("put", flush=True)
     seed += 1
 """
@@ -367,7 +367,7 @@ def test_find_returns_every_content_id_of_a_chunk(directory: SsdTier) -> None:
     tokens = list(range(256))
     samples = [sample(seed, tokens=tokens).encoded for seed in range(3)]
     for encoded in samples:
-        directory.put(encoded.key, encoded.parts, timeout_s=5)
+        directory.put(encoded.key, encoded.buffers, timeout_s=5)
     key = samples[0].key
     assert set(directory.find(FINGERPRINT, OWNER, key.hash, key.group)) == {encoded.key for encoded in samples}
     assert directory.find(FINGERPRINT, "00" * 16, key.hash, key.group) == ()
@@ -375,7 +375,7 @@ def test_find_returns_every_content_id_of_a_chunk(directory: SsdTier) -> None:
 
 def test_a_removal_that_leaves_the_file_is_reported(directory: SsdTier, monkeypatch: pytest.MonkeyPatch) -> None:
     encoded, _ = sample(1)
-    directory.put(encoded.key, encoded.parts, timeout_s=5)
+    directory.put(encoded.key, encoded.buffers, timeout_s=5)
     monkeypatch.setattr(os, "unlink", Mock(side_effect=OSError(errno.EROFS, "Read-only file system")))
     with pytest.raises(DirectoryError, match="cannot be deleted"):
         directory.remove(encoded.key, timeout_s=5)
