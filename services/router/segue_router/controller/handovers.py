@@ -1,4 +1,4 @@
-"""Move a stream off a worker that is leaving, while that worker goes on streaming. This module does no I/O.
+"""Move a stream off a worker that is leaving, while that worker goes on streaming.
 
 In a handover, the router first brings the stream's KV cache onto the successor. It does so with a prefetch: a request
 of the router's own, for one token after the stream's tokens so far. A prefetch is planned, queued and offered like any

@@ -1,4 +1,4 @@
-"""Keep a prompt that crashes engines (a "query of death") from taking down a model. This module does no I/O.
+"""Keep a prompt that crashes engines (a "query of death") from taking down a model.
 
 A worker outlives its engine. Its `CrashReport` tells every router which prompts were in prefill or their first step,
 so all routers apply the same rules without talking to each other. A loss without a report names no prompt.

@@ -13,9 +13,6 @@ A request fails at most once in a round, and `max_wakeups_per_vacancy` requests 
 Workers with free lanes but no free KV cache would make every heartbeat plan much of the queue in vain. Failed wakeups
 therefore have a budget, `MAX_FAILED_WAKEUPS` in each `BUDGET_WINDOW_MS`. Once it is spent, a round wakes only one
 request, and the acceptance of that request starts the next round.
-
-To wake a request, this module takes it out of the queue tentatively (`FairQueue.checkout`). The machine later reports
-what became of it, through `on_requeued`, `on_accepted`, `on_left_queue` and `pass_vacancy_on`.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The router may have several tunnels to one process, and elects one of them to carry the heartbeats. An epoch of 0 means
 that it is not known yet: a tunnel may open before any heartbeat has named the process at its other end. `WorkerTracker`
-does no I/O. It applies these rules:
+applies these rules:
 
 - A heartbeat is accepted only if it arrives on a tunnel to that worker, belongs to the worker's newest epoch, and has a
   higher sequence number than the previous heartbeat.

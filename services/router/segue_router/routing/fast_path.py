@@ -1,7 +1,7 @@
 """The fast path: plan a conversation's next turn from the end of its prompt, without waiting for the catalog.
 
-`steps.plan_steps` tries this before a full plan. When a worker has most of a prompt in device pages, copies in other
-tiers can change the decision in only two ways:
+It is tried before a full plan. When a worker has most of a prompt in device pages, copies in other tiers can change the
+decision in only two ways:
 
 1. Another worker could get a better score by restoring that prefix. `device_prefix` rules this out.
 2. S3 could have more of the prompt than the device. `rest_is_new` rules this out for a typical turn. Otherwise the

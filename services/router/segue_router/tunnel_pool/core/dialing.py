@@ -7,7 +7,7 @@
 3. A single writer, the victim, is due to be replaced. This tests that dials to its endpoint still work.
 
 For example, an endpoint with a floor of 3, one Active writer and one dial in flight needs one more dial. `Refill` then
-applies backoff and the limit on concurrent dials. Nothing here does I/O: `TunnelPool` performs the returned dials.
+applies backoff and the limit on concurrent dials.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ A writer's life:
 A writer of the active generation becomes Active as soon as it connects. When the endpoint map changes or all tunnels
 are to be swapped, a pending generation is dialed. Its writers stay Warm until it covers enough endpoints to be
 committed. In that one step they become Active, and the writers that they replace begin to drain. An old writer that has
-no replacement drains as a fallback: it still accepts routes if no Active writer can.
+no replacement drains as a fallback (see `inventory`).
 
 A draining writer is closed after its last route, or at a deadline (`force_close_after_s`) even if it has routes. A
 writer that only a timer has replaced is exempt from the deadline, because that is no reason to break a long answer.

@@ -12,8 +12,6 @@ endpoint of a cell, or any endpoint of a cell without writers, is in outage mode
 no quarantine begins, and one that began earlier is ignored.
 
 A successful dial or probe ends the backoff and the quarantine.
-
-This module only keeps state; `TunnelPool` performs the dials.
 """
 
 from __future__ import annotations
