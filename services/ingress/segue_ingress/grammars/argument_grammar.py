@@ -1,6 +1,6 @@
 """Translate a tool's JSON schema into grammar rules, for the notation in which the model writes arguments.
 
-`grammar` calls this for each tool. There are three notations (`conversation.formats`):
+There are three notations (`conversation.formats`):
 
     JSON                         {"city": "Paris", "days": 3}
     JSON with raw strings        {city:<|"|>Paris<|"|>,days:3}                               Gemma 4
@@ -9,10 +9,9 @@
 llguidance translates schemas only into the first. In the other two, strings have no escapes, so they and the objects
 and arrays around them are translated here. Every value that is still written as JSON is left to llguidance.
 
-Most methods return an expression in llguidance's dialect of Lark, or None if no value can match. A rule (lower case)
-matches a sequence of lexemes and tokens. A terminal (upper case) is a regular expression that matches one lexeme. `&`
-intersects two terminals, `~` negates one, `TEXT` is any text, and `""` matches the empty text. A marker is a fixed text
-of the notation, such as `<arg_key>`. If the tokenizer has it as one token, it is written as that token's id: `<[1]>`.
+Most methods return an expression in llguidance's dialect of Lark, or None if no value can match. Names of rules are in
+lower case, and those of terminals in upper case. `&` intersects two terminals, `~` negates one, `""` matches the empty
+text, and `<[1]>` is the token with the id 1.
 
 For Gemma 4, an object with one required string `city` gives these lines. `<[52]>` is the token of its quote, `<|"|>`.
 
@@ -92,25 +91,11 @@ class _RuleKey(NamedTuple):
 class ArgumentGrammar:
     """Adds the rules for tools' arguments to a grammar. Equal schemas without references share their rules.
 
-    The methods work on one `Branch` at a time, which is the part of a schema that has one JSON `type`. For example,
-    `{"type": ["string", "null"]}` has two. Its `values` are those of an `enum` or `const`, or None without these.
-    Through `allOf` or `$ref`, several `schemas` can apply to a branch at once. `keyword("minLength")` therefore returns
-    a list, such as `[1, 5]`, or `[]` if no schema has it.
+    The methods work on one `Branch` of a schema at a time.
 
     Args:
-        lark: Collects the grammar. These of its methods are used here:
-
-            rule(x), terminal(x)   Add the expression `x` under a generated name, and return that name.
-            define(name, x)        Add a rule under a given name.
-            subgrammar(grammar)    Add a separate grammar, and return a reference to it.
-            spell(text)            Return the expression for exactly this text, with token ids for its markers.
-            text_without(end)      Return a terminal for free text that stops before the fixed text `end`.
-            followed_by(x, end)    Return the expression for the terminal `x` and then the fixed text `end`.
-            has_token(text)        Return whether the text contains a marker that is a single token.
-
-        notation: How the model writes arguments. `TaggedArguments` write a parameter as `head value tail`. The tail is
-            the `closer`, such as `</parameter>`, with any line breaks around it. A notation that has a `string_head`
-            uses it in place of `head` before a string.
+        lark: Collects the grammar.
+        notation: How the model writes arguments.
     """
 
     def __init__(self, lark: LarkBuilder, notation: JsonArguments | TaggedArguments) -> None:

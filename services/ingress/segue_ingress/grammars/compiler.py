@@ -1,15 +1,9 @@
 """Compile grammars in a child process, so that a hostile schema can neither stall nor crash the ingress or a worker.
 
-A request that has strict tools, a forced call or an output format calls `GrammarCompiler.compile` before it goes to a
-router. The result is an llguidance grammar, with which the worker constrains decoding. `compiler_process` is the code
-of the child process, which builds the grammar and tries it out. The base class starts that process, and its `ask` sends
-one request and returns the reply.
+`compiler_process` is the code of the child process.
 
-The request's `OutputPlan` has the tools' schemas and the output format. Their part in the grammar depends on the plan:
-
-    fully_constrained   The request forces a call (`forced`) or sets an output format. All schemas are enforced, as
-                        far as possible even those of tools that are not `strict`.
-    otherwise           Only the strict tools are enforced. `with_only_strict_schemas` lets the others take anything.
+If the output plan is `fully_constrained`, all schemas are enforced, as far as possible even those of tools that are not
+`strict`. Otherwise only the strict tools are enforced.
 """
 
 from __future__ import annotations

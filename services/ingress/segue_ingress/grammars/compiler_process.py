@@ -1,12 +1,10 @@
 """The child process that builds the llguidance grammar for a request's tools or output format, and tries it out.
 
 Schemas come from clients, and a hostile one can make llguidance loop, exhaust memory or overflow its stack. Here that
-ends only this process, and not the ingress or the worker that would enforce the grammar. `compiler.GrammarCompiler`
-starts this module, restarts it after a crash, and sends it one request at a time.
+ends only this process, and not the ingress or the worker that would enforce the grammar.
 
-A request is a pickled `OutputPlan`, which has the tools' schemas, the output format (its `constraint`) and the model's
-format for calls. If it is `forced`, the answer must be a call, and the output format does not apply. A request is
-handled in three steps:
+A request is a pickled `OutputPlan`. If it is `forced`, the answer must be a call, and the output format does not apply.
+A request is handled in three steps:
 
 1. From each schema that is not `strict`, remove the keywords that llguidance cannot enforce (`repair`). In a strict
    schema they are an error.

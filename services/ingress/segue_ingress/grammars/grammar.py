@@ -1,21 +1,10 @@
 r"""Build the llguidance grammar of an answer (https://github.com/guidance-ai/llguidance/blob/main/docs/syntax.md).
 
-`compiler_process` calls `build_grammar` with an `OutputPlan`, which describes the answer that a request allows. The
-grammar is optional reasoning, followed by one of these:
+The grammar is optional reasoning, followed by one of these:
 
     The request demands a call (`plan.forced`).             Only calls.
     It has an output format (`plan.constraint`).            Content in that format, or calls if there are tools.
     It has neither, but some tool's schema is strict.       Free text, in which a start marker leads into calls.
-
-The plan's `CallFormat` writes calls as `opening head arguments tail {separator head arguments tail} closing`. A marker
-is a part of these texts that the tokenizer may have as a single token, such as `<tool_call>`.
-
-               Hermes                            Mistral NeMo
-    opening    <tool_call>\n                     [TOOL_CALLS][
-    head       {"name": "%s", "arguments":       the same; `%s` is the tool's name
-    tail       }                                 }
-    separator  \n</tool_call>\n<tool_call>\n     a comma and a space
-    closing    \n</tool_call>                    ]
 
 This is the grammar that demands Hermes calls of a tool `weather`, in llguidance's dialect of Lark. `<[900]>` and
 `<[901]>` are the token ids of the two markers, and `@g0` is a subgrammar with the tool's JSON schema:
@@ -26,14 +15,7 @@ This is the grammar that demands Hermes calls of a tool `weather`, in llguidance
     r2: <[900]> "\n" r1 ("\n" <[901]> "\n" <[900]> "\n" r1){0,15} "\n" <[901]>
     r3: r2 "\n"?
 
-The functions here return expressions, which are the right-hand sides of such lines. A `LarkBuilder` collects the lines:
-
-    lark.rule(x), lark.terminal(x)   Name an expression. A terminal is a regular expression that matches one lexeme.
-    lark.spell(text)                 Exactly this text, with token ids for its markers.
-    lark.text_without(end)           Free text that stops before `end`. `TEXT` is any text without special tokens.
-    lark.text_with_tokens(end)       Free text with special tokens other than `end`, up to the last such token.
-    lark.followed_by(x, end)         The terminal `x` and then the fixed text `end`.
-    x & y, ~x                        The intersection of two terminals, and the negation of one.
+The functions here return expressions, which are the right-hand sides of such lines. A `LarkBuilder` collects the lines.
 
 Only syntax that llguidance 1.7 understands is used, because vLLM pins that version. Each schema, and a client's own
 grammar, is a separate subgrammar, so that its `$ref`s and rule names cannot collide with others.
@@ -69,7 +51,6 @@ def build_grammar(plan: OutputPlan) -> str:
     Raises:
         ValueError: If a schema or constraint cannot be enforced.
     """
-    # `textual_markers` are the markers whose tokens llguidance treats as ordinary text, and not as special tokens.
     lark = LarkBuilder(plan.marker_ids, plan.textual_markers)
     if plan.fully_constrained:  # It demands a call or has an output format.
         answer = lark.rule(_calls_or_content(lark, plan))

@@ -1,7 +1,7 @@
 """Assemble a grammar in llguidance's dialect of Lark, from fixed texts that may contain control tokens.
 
 `grammar` and `argument_grammar` build expressions as strings, and register their parts with one `LarkBuilder`. A marker
-is a fixed text of a call format, such as `<tool_call>`, which the model's tokenizer may have as a single token:
+that the tokenizer has as a single token is written as its id:
 
     >>> lark = LarkBuilder(marker_ids={"<tool_call>": 7})
     >>> print(lark.spell("<tool_call>f("))

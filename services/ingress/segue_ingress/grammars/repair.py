@@ -1,8 +1,8 @@
 """Find the schemas of a request that llguidance cannot enforce, and remove their faulty keywords.
 
-An `OutputPlan` has a schema for each tool, and may have an output format, its `constraint`. These are its parts. To
-find the faulty ones, `repair` compiles smaller plans that have only some of the parts. A faulty schema that is not
-`strict` then goes to `relaxation.relax`, which searches it for the keywords to remove:
+The parts of an `OutputPlan` are its tools' schemas and its output format. To find the faulty ones, `repair` compiles
+smaller plans that have only some of the parts. A faulty schema that is not `strict` then goes to `relaxation.relax`,
+which searches it for the keywords to remove:
 
     {"type": "string", "pattern": "(?=a)b"}   becomes   {"type": "string"}
 

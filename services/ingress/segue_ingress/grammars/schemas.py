@@ -1,6 +1,5 @@
 """Adapt clients' JSON schemas, such as those of pydantic and zod, to llguidance.
 
-llguidance is the library with which workers enforce grammars. This module runs in the grammar compiler's child process.
 `prepare_schema` and `prepare_parameters` rewrite the common constructs that llguidance would refuse, and put its
 options under the key `x-guidance`:
 

@@ -146,7 +146,7 @@ class ImagePart(Omitted):
 
     Attributes:
         data: Its URL or its base64 text, and later the file's bytes. It is empty if the request has no data for the
-            image, or has dropped the data to save memory.
+            image, as for one from a stored response, or has dropped the data to save memory.
         shown: The image, or the text note that the model gets in its place.
         path: Its name in the header of ignored fields, in case it is left out. `collect_ignored` sets it.
         options: The names of the options that came with it, such as `max_pixels`. They are ignored.

@@ -1,7 +1,6 @@
 """The child process in which Pillow reads untrusted images, so that a hostile file cannot stall or crash the ingress.
 
-`decoding.ImageDecoder` starts this module and sends it one request at a time: the bytes of a file, and whether to
-decode its pixels or only its header. Each reply is one line:
+A request has the bytes of a file, and whether to decode its pixels or only its header. Each reply is one line:
 
     +640 480                  the width and the height, after EXIF rotation
     -it has too many pixels   the reason for refusing the file

@@ -4,8 +4,6 @@ Agents send every earlier screenshot again with each request. `inference.image_i
 
     the hash of the base64 text -> `Image` (the file's digest and size) or `Rejected`, which saves decoding it
     the image's digest          -> `Kept`, `Lost` or `Rejected`, which says whether it must be uploaded
-
-The catalog's KeepImages RPC stores files in the bucket, renews the retention of stored files, and lists missing ones.
 """
 
 from __future__ import annotations

@@ -2,20 +2,8 @@
 
     token ids -> Detokenizer -> text -> OutputParser -> deltas -> StopMatcher -> deltas up to a stop string
 
-A choice is one of a request's `n` answers, and a delta is a piece of its content, its reasoning or a tool call.
 `generation` feeds each batch of tokens as it arrives, and a background response replays its stored tokens in the same
 way.
-
-A further tool call is surplus if the request allows only one, or if the previous call's JSON is invalid. A call is
-doubtful if the parser cannot tell where it ends.
-
-This module branches on the following state of its helpers:
-
-    parser.stopped            the parser has ended the answer, at a surplus tool call or a doubtful one
-    parser.call_incomplete    the last call's JSON is unfinished, because the call was truncated or is doubtful
-    parser.after_block        the text so far ends with the complete markup of a call, such as `</tool_call>`
-    stop_strings.matched      the stop string that was found, or None
-    thinking.closing          the tokens, such as `</think>`, that the thinking budget inserts next, if any
 """
 
 from __future__ import annotations

@@ -4,11 +4,9 @@
     await generation.measure_memory(body)                         # Reserve only the memory that it still holds.
     finished = await generation.run(response_id, on_event)        # Generate its choices, and report their events.
 
-`api` holds the ingress's components, and `exchange` is the HTTP request with its response writer and its memory.
-
-A request has `n` choices (answers) for each of its prompts. They are ordered by prompt, so with `n=2`, choices 0 and 1
-answer the first prompt, and choices 2 and 3 the second. Each choice is a separate request to the routers, and runs in
-its own task. Its tokens take this path:
+A request has `n` choices for each of its prompts. They are ordered by prompt, so with `n=2`, choices 0 and 1 answer the
+first prompt, and choices 2 and 3 the second. Each choice is a separate request to the routers, and runs in its own
+task. Its tokens take this path:
 
     RouterClient.generate -> _ChoiceRun.add -> ChoiceOutput.feed -> on_event -> the client's socket
 
@@ -149,7 +147,7 @@ class Generation:
     """A request that is ready to run once.
 
     Attributes:
-        plan: The expected shape of the answers, such as their reasoning markers and tools. It is not a router's plan.
+        plan: The expected shape of the answers, such as their reasoning markers and tools.
         images: The request's images, which are uploaded again if a worker finds them missing from the bucket.
     """
 

@@ -1,8 +1,7 @@
 """Store the images of a request where workers find them, or replace those that the model cannot see with text notes.
 
-A prompt holds only an image's digest and size (`segue.images.Image`), and workers read the file from the bucket. The
-body's parser makes an `ImagePart` of each image. Before the prompt is rendered, the handler calls
-`RequestImages.resolve`, which sets each part's `shown` to an `Image` or a note:
+A prompt holds only an image's digest and size (`segue.images.Image`), and workers read the file from the bucket. Before
+the prompt is rendered, `RequestImages.resolve` sets each `ImagePart`'s `shown` to an `Image` or a note:
 
 1. It leaves out the oldest images if there are too many.
 2. It identifies each image: it decodes the base64 text, and finds the file's digest and size.
@@ -10,20 +9,7 @@ body's parser makes an `ImagePart` of each image. Before the prompt is rendered,
 
 The catalog keeps a file only for a while, so step 3 is also needed for images that were uploaded earlier.
 
-Agents send every earlier screenshot again with each request. `ImageStore` caches the results of steps 2 and 3, so such
-an image costs only one hash of its text and two lookups. Its `recall` returns one of these entries, or None:
-
-    key                        entry       meaning
-    hash of the base64 text    `Image`     the file's digest and size
-                               `Rejected`  the text is no usable image
-    the file's digest          `Kept`      the catalog has confirmed the file, and `covers` says if that is still enough
-                               `Lost`      the catalog or a worker has found the file missing from the bucket
-                               `Rejected`  the file's pixels cannot be decoded
-
-A part's `data` is the base64 text at first, and the file's bytes once `_load_file` has decoded it. It is empty if the
-image comes from a stored response (an earlier turn that the Responses API has kept), or if the request has dropped the
-data to save memory. `leave_out` sets a part's `shown` to a note that says why the model cannot see the image. For an
-image in the user's new message, it raises a 400 instead.
+`ImageStore` caches the results of steps 2 and 3, so a repeated image costs only one hash of its text and two lookups.
 """
 
 from __future__ import annotations

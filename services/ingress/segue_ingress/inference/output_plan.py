@@ -1,15 +1,4 @@
-"""Derive the expected shape of a chat answer from the request, the chat template and the end of the prompt.
-
-`generation.prepare` calls `plan_output` once for each chat. The resulting `OutputPlan` says whether the answer may
-reason, which tools it may call, and which markers, such as `<think>` and `<tool_call>`, delimit those parts. Both the
-grammar that workers enforce and the parser of the output are built from it.
-
-The model's `CallFormat` describes its syntax for tool calls. Three of its fields matter here:
-
-- `channels`: An answer is a series of messages whose headers give their kind, as in gpt-oss's Harmony format.
-- `content_opening`: The text that the model writes before its content, such as the header of the final message.
-- `reasoning_recurs`: Reasoning may begin anywhere in an answer, even if the prompt has closed it.
-"""
+"""Derive the expected shape of a chat answer from the request, the chat template and the end of the prompt."""
 
 from __future__ import annotations
 

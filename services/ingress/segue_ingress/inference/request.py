@@ -1,6 +1,5 @@
 """A request for text generation, independent of the API that it came through.
 
-Each API adapter translates its body to an `InferenceRequest`, and passes that to `generation.prepare`.
 To add a field, see "Add a request field" in the service's README.md.
 """
 

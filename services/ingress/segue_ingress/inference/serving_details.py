@@ -1,6 +1,5 @@
 """Build the `segue` response object, an extension that reports workers, KV cache reuse and timings.
 
-An attempt is one run of the request on one worker. A stream that resumed after a failure has several attempts.
 docs/api.md describes each field.
 """
 

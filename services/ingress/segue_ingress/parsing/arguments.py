@@ -1,10 +1,14 @@
 """The state and the conversions that the two readers of a tool call's arguments share.
 
-`calls.CallReader` reads the tool's name, and creates an `Arguments`. One of two readers then fills it with JSON text
-while the call is generated, depending on the model's format. For a tool whose `days` is an integer:
+One of the readers fills an `Arguments` with JSON text while the call is generated. For a tool whose `days` is an
+integer:
 
     json_arguments     {'city': "Paris", days: "3",}                             both give
     tagged_arguments   <parameter=city>Paris</parameter><parameter=days>3...     "city": "Paris", "days": 3
+
+A reader's `copy_arguments` returns True if the arguments are complete, returns False if the text ends before they do,
+and raises `DoubtfulCallError` if they are ambiguous. Its `under_grammar` says that constrained decoding has produced
+the text, so that there is nothing to repair or to guess.
 
 Valid JSON of the right types passes through unchanged. `CallReader` writes the braces, and the closing one only if the
 arguments were complete and unambiguous. A client thus cannot run a call that would write only a part of a file.

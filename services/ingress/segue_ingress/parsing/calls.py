@@ -1,7 +1,6 @@
 """Read the markup of tool calls in generated text, in any format that a `CallFormat` describes.
 
-`content.ContentReader` calls this where a call may begin. A `JsonReader` or a `TaggedReader` converts each call's
-arguments to JSON. These are the names of the parts, in Qwen3-Coder's format:
+These are the names of the parts, in Qwen3-Coder's format:
 
     <tool_call>    <function=weather>   <parameter=city>Paris</parameter>   </function>   </tool_call>
     start marker   head                 arguments                           tail          end marker
@@ -27,20 +26,8 @@ Markup in a control token is reliable. Markup in ordinary tokens is forgeable: a
 characters. A block is announced if it begins with the start marker, or with a head that has a control token.
 
 Calls that constrained decoding has produced need no repair. `_under_grammar` says whether that holds for the current
-block. There are three cases, which the request's `OutputPlan` distinguishes:
-
-    fully_constrained    A grammar dictates all text after the reasoning, and thus every block.
-    only needs_grammar   Some tool is `strict`. The text is free, but a grammar takes over after each start marker.
-    neither              No block is under a grammar.
-
-The methods that read are generators, which suspend whenever the `Scanner` needs more text. Of the scanner, they use:
-
-    at, peek, look   Examine the next text. A `Pattern` is markup as a tuple of words, and an empty one never matches.
-    accept           Consumes a pattern if it comes next, and returns whether it did.
-    take, advance    Consume and return the match of a regular expression, or a number of characters.
-    rewind           Returns to an earlier `position`.
-    cut_short        Whether a limit such as `max_tokens` ended the text, and not the model.
-    accept_cut       Returns whether such a limit ends the text here, and then consumes any truncated markup.
+block. It holds for every block if the output plan is `fully_constrained`. If there is only a `strict` tool, the text is
+free, but a grammar takes over after each start marker.
 """
 
 from __future__ import annotations
@@ -58,8 +45,6 @@ from segue_ingress.parsing.nesting import DoubtfulCallError, Nesting, Search
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner
 from segue_ingress.parsing.sentinels import MARKERS, SKIPPED
 from segue_ingress.parsing.tagged_arguments import TaggedReader
-
-# `MARKERS` and `SKIPPED` are the ranges of the characters that stand for control tokens in the scanner's text.
 
 # The text in the place of a tool's name, up to the next markup.
 _NAME_TEXT = re.compile(rf"""[^<>"'{{\[\n{MARKERS}{SKIPPED}]{{0,300}}""")

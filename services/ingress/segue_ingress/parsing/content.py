@@ -1,7 +1,7 @@
 """Split an answer's content into text and tool calls, so that a call which the model only quotes stays text.
 
 A model that explains tool calling, or that plans a call in its reasoning, writes the same markup as for a real call.
-`parser` uses a `ContentReader` to tell these apart. A quotation is a Markdown code fence or code span.
+The place of the markup tells them apart:
 
     The markup stands               Result
     outside a quotation             A call counts. A control token that begins no call is dropped.
@@ -13,17 +13,8 @@ A model that explains tool calling, or that plans a call in its reasoning, write
 In a quotation or in reasoning, calls are therefore first read in a dry run, which reports nothing. If they turn out to
 count, the scanner is rewound and they are read again.
 
-A `CallReader` reads the markup of calls itself. Calls begin at an opener. That is the start marker, such as
-`<tool_call>`, or the beginning of a call's head, such as `<function=`, since models sometimes leave the marker out. If
-the request's `OutputPlan` is `fully_constrained`, a grammar dictates the whole content, which is then either calls or
-text.
-
-A marker is usually one control token, which the scanner's text has as one reserved character, a sentinel. The same
-marker spelled in ordinary tokens (`<`, `tool`, `_call`, `>`) is then only text.
-
-The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `at`, `peek` and `look`
-only examine the text, while `advance`, `take_until` and `copy_until` consume it. Its `cut_short` says that a limit such
-as `max_tokens` ended the text, and not the model.
+Calls begin at an opener. That is the start marker, such as `<tool_call>`, or the beginning of a call's head, such as
+`<function=`, since models sometimes leave the marker out.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Turn the parts of an answer into the deltas that the client gets, leaving out the calls that it must not get.
 
-The `OutputParser` reports reasoning, text and calls to a `DeltaBuilder`, and collects the deltas after each token. The
-request's `OutputPlan` decides what becomes of a call:
+The request's `OutputPlan` decides what becomes of a call:
 
 - A call to an unknown tool is dropped if the plan is `exclusive` or has no tools.
 - A second call ends the answer if the plan is not `parallel`, or if the call before it has invalid JSON.

@@ -7,22 +7,7 @@ For a tool whose `days` is an integer, each of these gives `"city": "Paris", "da
     (city="Paris", days=3)               Python's syntax is translated.
     {city:<|"|>Paris<|"|>,days:3}        Gemma 4 has raw strings, which have no escapes. `<|"|>` is their raw quote.
 
-The outer braces are left to the caller, `calls.CallReader`.
-
-Reading has three outcomes. It returns True if the arguments are complete, returns False if the text ends before they
-do, and raises `DoubtfulCallError` if they are ambiguous. `under_grammar` says that constrained decoding has produced
-the text, so that there is nothing to repair or to guess. A sink is a callback that receives text piece by piece.
-
-The methods that read are generators, which suspend whenever the `Scanner` needs more text. Of the scanner, they use:
-
-    at, peek, look   Examine the next text. A `Pattern` is markup as a tuple of words, and an empty one never matches.
-    match            Returns the offset in `unread` at which a pattern ends, or None if it does not come next.
-    accept           Consumes a pattern if it comes next, and returns whether it did.
-    take, advance    Consume and return the match of a regular expression, or a number of characters.
-    unread           The next characters. If it is empty after a read, the text has ended.
-    cut_short        Whether a limit such as `max_tokens` ended the text, and not the model.
-    copy             Passes the text that matches a regular expression to a sink. `copy_until` stops at a pattern.
-    sentinels        Each control token is one character in the text. `decode` spells those out again.
+The outer braces are left to the caller. `arguments` describes the outcomes of reading.
 """
 
 from __future__ import annotations
@@ -49,8 +34,6 @@ from segue_ingress.parsing.nesting import DoubtfulCallError, Nesting, Search
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink
 from segue_ingress.parsing.sentinels import MARKERS, SKIPPED
 from segue_ingress.parsing.value_types import ANY_TYPE, parameter_types, type_of
-
-# `MARKERS` and `SKIPPED` are the ranges of the characters that stand for control tokens.
 
 _WHITESPACE = re.compile(r"\s+")
 # The characters and escapes of a string that can be copied to JSON as they are.

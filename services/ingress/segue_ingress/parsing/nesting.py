@@ -7,11 +7,7 @@ of a call, the first closing tag is not its end:
     depth                0   1             0                        closes nothing, so the value ends
 
 Where markup could either end the value or belong to it, `find_unmatched_closer` looks ahead for a closing tag that
-closes nothing. If there is one, the value continues up to it. `value_end`, `json_arguments` and `calls` use this.
-SECURITY.md, "Tool calls", says what it guarantees.
-
-The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `at`, `match` and `look`
-only examine the text, while `advance` and `copy_until` consume it. A `Pattern` is markup as a tuple of words.
+closes nothing. If there is one, the value continues up to it. SECURITY.md, "Tool calls", says what it guarantees.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Split generated text into reasoning, content and tool calls as it arrives (docs/api/tools.md).
 
-`inference.choice_output` has one `OutputParser` for each choice, and feeds it the text of every token. Here a model
-thinks, says a word, and calls a tool in the Hermes format:
+Each choice has an `OutputParser`, which is fed the text of every token. Here a model thinks, says a word, and calls a
+tool in the Hermes format:
 
     >>> from segue_ingress.conversation.constraints import JsonSchema
     >>> from segue_ingress.conversation.formats import HERMES, THINK
@@ -31,25 +31,7 @@ An answer has one of three structures:
     Gemma 4       reasoning and content, in any order and number
     channels      messages, each with a header that says whether reasoning, text or a call follows, as in gpt-oss
 
-`OutputParser` reads that structure, and `content.ContentReader` finds the calls within content. Both report to a
-`DeltaBuilder`, which leaves out the calls that the request does not allow. A quotation is a Markdown code fence or
-code span, in which a marker such as `</think>` is only text.
-
-A marker is usually one control token. The scanner's text has each control token as one reserved character, a sentinel,
-so that ordinary tokens cannot forge it.
-
-The `OutputPlan` says what to expect:
-
-    reasoning           The markers around reasoning, or None if the answer has none.
-    reasoning_open      The prompt has already begun the reasoning.
-    open_quotation      The prompt ends inside a quotation, because the answer continues a message.
-    fully_constrained   A grammar dictates all text after the reasoning.
-    exclusive           A call to a tool that is not in `tools` is dropped.
-    call_format         The model's syntax for calls.
-
-The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `peek` and `at` only
-examine the text, while `accept` consumes a pattern if it comes next. Its `cut_short` says that a limit such as
-`max_tokens` ended the text, and not the model.
+`OutputParser` reads that structure, and `content.ContentReader` finds the calls within content.
 """
 
 from __future__ import annotations
@@ -68,7 +50,7 @@ from segue_ingress.parsing.quotation import Quotation
 from segue_ingress.parsing.scanner import Pattern, Reading, Scanner, Sink, discard
 from segue_ingress.parsing.sentinels import SKIPPED, Sentinels
 
-_NEWLINES = re.compile(rf"[\n{SKIPPED}]+")  # `SKIPPED` has the sentinels of special tokens that are no markers.
+_NEWLINES = re.compile(rf"[\n{SKIPPED}]+")
 
 # A Harmony message looks like `<|start|>assistant<|channel|>commentary to=functions.f<|message|>{...}<|end|>`.
 _HEADER_STARTS = ("<|channel|>", "<|start|>", "to=")

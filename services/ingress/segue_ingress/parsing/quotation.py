@@ -25,12 +25,6 @@ In these texts, the reasoning ends at the marker with the carets:
                             ^^^^^^^^
     A stray ` here.</think>Use `ls`.        The span seems to be closed, but the reasoning would then have no end.
                    ^^^^^^^^
-
-Both methods are generators, which suspend whenever the `Scanner` needs more text. Of the scanner, they use:
-
-    lookahead()      Rewinds after the `with` block, and gives the position at which a bounded search must stop.
-    may_look_ahead   False once the answer's lookaheads have read too much text in total.
-    cut_short        Whether a limit such as `max_tokens` ended the text, so that a closing delimiter may be lost.
 """
 
 from __future__ import annotations
@@ -49,7 +43,6 @@ _PIECES = re.compile(r"`+|\n|[^`\n]+")
 _FENCE_LINE = re.compile(r"([ \t>]*(?:[-*+] +|\d+[.)] +)?)(`{3,}(?=[^`]*$)|~{3,})(.*)", re.DOTALL)
 _FENCE_AFTER_PROSE = re.compile(r"(?<!`)()(`{3,})([^\s`]*)\s*$")
 _BLOCK_START = re.compile(r"\s*(?:[-*+]|#+|\d+[.)]) [^`]*")  # A list item or heading, before its first backtick.
-# `MARKERS` is the range of the characters that stand for markers in the text, if those are single tokens.
 _LINE = re.compile(rf"[{MARKERS}]?[^\n{MARKERS}]{{0,256}}\n?")  # Up to the end of a line, or the next marker.
 _BACKTICKS = re.compile("`{0,256}")
 _KEPT_LINE_CHARACTERS = 128  # Of a longer line, only this much is kept at each end.

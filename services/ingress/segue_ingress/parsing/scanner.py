@@ -15,9 +15,8 @@ token. The result therefore does not depend on how the text is split.
     'a <b ' '</th'
     'a <b ' '</think> c'
 
-A control token is a special token of the tokenizer. In the text, each is one reserved character, its sentinel, so that
-ordinary tokens cannot forge it. `MARKERS` is the range of the sentinels that delimit calls and reasoning, and `SKIPPED`
-that of all others. The example has none, so its `</think>` is ordinary text.
+In the text, each control token is one reserved character (`sentinels`). The example has none, so its `</think>` is
+ordinary text.
 
 The text moves through three buffers, from right to left. `rewind` moves it back:
 
@@ -45,7 +44,10 @@ Reading = Generator[None, None, T]
 Sink = Callable[[str], None]
 """A callback that receives text piece by piece."""
 Pattern = tuple[str, ...]
-"""Words that follow each other with optional whitespace between them. The word `"` matches either quote, or nothing."""
+"""Words that follow each other with optional whitespace between them. The word `"` matches either quote, or nothing.
+
+`a + b` therefore matches `a` and then `b`. The methods that take several patterns skip an empty one.
+"""
 
 _MAX_LOOKAHEAD = 1 << 14  # The characters that one bounded lookahead may hold back from the client.
 _LOOKAHEAD_BUDGET = 1 << 18  # The characters that all lookaheads of an answer may read.

@@ -6,24 +6,9 @@ These are the names of the markup, in Qwen3-Coder's format:
     finder.start    key     after key   value    finder.closer
     |------- opening tag -------|
 
-The result is `"city": "Paris"`, and the caller, `calls.CallReader`, writes the braces around all parameters. A value
-has no quotes or escapes, so the tool's schema decides whether `3` is a number or a string. It may also contain its own
-closing tag, so a `ValueEndFinder` decides where it ends.
-
-Reading has three outcomes. It returns True if the arguments are complete, returns False if the text ends before they
-do, and raises `DoubtfulCallError` if they are ambiguous. `under_grammar` says that constrained decoding has produced
-the text, so that there is nothing to repair or to guess. A sink is a callback that receives text piece by piece.
-
-The methods that read are generators, which suspend whenever the `Scanner` needs more text. Of the scanner, they use:
-
-    at, peek, look   Examine the next text. A `Pattern` is markup as a tuple of words, and an empty one never matches.
-    match            Returns the offset in `unread` at which a pattern ends, or None if it does not come next.
-    accept           Consumes a pattern if it comes next, and returns whether it did.
-    take, advance    Consume and return the match of a regular expression, or a number of characters.
-    unread           The next characters. If it is empty after a read, the text has ended.
-    cut_short        Whether a limit such as `max_tokens` ended the text, and not the model.
-    accept_cut       Returns whether such a limit ends the text here, and then consumes any truncated markup.
-    sentinels        Each control token is one character in the text. `decode` spells those out again.
+The result is `"city": "Paris"`, and the caller writes the braces around all parameters. A value has no quotes or
+escapes, so the tool's schema decides whether `3` is a number or a string. It may also contain its own closing tag, so a
+`ValueEndFinder` decides where it ends. `arguments` describes the outcomes of reading.
 """
 
 from __future__ import annotations
@@ -51,9 +36,7 @@ class TaggedReader:
         call_format: A format with `TaggedArguments`.
 
     Attributes:
-        finder: Finds the end of each value. Its `start` and `closer` are the markup around a parameter, such as
-            `<parameter=` and `</parameter>`. `closer_is_token` says that ordinary text cannot forge the closing tag,
-            and `padded` that a line break on each side of a value belongs to the markup.
+        finder: Finds the end of each value, and has the markup around a parameter.
     """
 
     def __init__(self, scanner: Scanner, call_format: CallFormat) -> None:

@@ -1,8 +1,7 @@
 """Find where an argument's value ends, in call formats that write each parameter between tags.
 
 Nothing in such a value is escaped, so it may contain the closing tag itself, and models also omit, repeat or misspell
-tags. `TaggedReader` calls `ValueEndFinder.copy` for each value. If the end is ambiguous, the call is doubtful: it is
-reported as incomplete, so that no client runs it.
+tags. If the end is ambiguous, the call is doubtful.
 
 A value ends at a closing tag that closes nothing within the value, if more markup of the call follows. These examples
 are the text after Qwen3-Coder's `<parameter=path>`, with `|` for a line break. END is `</tool_call>` as one control
@@ -22,14 +21,6 @@ These are the names of the markup. A block holds one or more calls:
 
     <tool_call>   <function=f>   <parameter=   path>a.py   </parameter>   </function>   </tool_call>
     block start   call head      start                     closer         call tail     block end
-
-A `Nesting` counts the parameters (`depth`) and the blocks (`blocks`) that a value has itself opened and not closed, as
-an example of a call does. Its `step` updates these counts and copies one character. Its `find_unmatched_closer` looks
-ahead for a closing tag that closes nothing, and so must be the value's own.
-
-The methods that read are generators, which suspend whenever the `Scanner` needs more text. Its `at`, `match` and `look`
-only examine the text, while `advance` and `copy_until` consume it. A `Pattern` is markup as a tuple of words, so
-`a + b` matches `a` and then `b`, with optional whitespace between them. An empty pattern never matches.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Render a conversation with a model's chat template (docs/api/prompts.md).
 
-A `ChatTemplate` lives in the tokenizer's child process, and renders the prompt of every chat. Many templates reject or
-drop messages that the APIs allow, such as a second system message. When a template is loaded, `probes` therefore tries
-it on short conversations, to find its tool call format and its `Abilities`. For each request, `fallbacks` then rewrites
-the messages that it could not render.
+A `ChatTemplate` lives in the tokenizer's child process, and renders the prompt of every chat. The package's docstring
+lists the steps.
 """
 
 from __future__ import annotations

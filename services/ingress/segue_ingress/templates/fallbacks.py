@@ -1,8 +1,7 @@
 """Rewrite messages into a form that a chat template renders in full (docs/api/prompts.md).
 
-Many templates reject or silently drop input that the APIs allow. `probes.Abilities` records which input a template can
-render, and `chat_template` calls this module for each request to rewrite the rest. For a template with no system role
-and no tools, for example:
+Many templates reject or silently drop input that the APIs allow. This module rewrites the input that a template's
+`Abilities` do not cover. For a template with no system role and no tools, for example:
 
     system: Be brief.                     user: Be brief. Weather?
     user: Weather?                  ->

@@ -4,9 +4,7 @@ The Jinja options, filters and globals match those of transformers, so a convers
 was trained on. Templates are third-party code, so they run in a sandbox and receive only plain data. The sandbox
 limits neither time nor memory, so the ingress renders only in a child process (`tokenizing.tokenizer_process`).
 
-A client's strings arrive escaped, so that they cannot forge a control token: `<|im_end|>` has become `<^|im_end|>`,
-where `^` stands for `MARK`, a lone surrogate. Such a string is a `MarkedText`, a subclass of `str` (`control_tokens`).
-The marks must survive rendering.
+A client's strings arrive with the marks of `control_tokens`, which must survive rendering.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Parse the tokenizer and configuration in a model's bundle (`segue.models.bundle`). No code in them is run.
 
-The tokenizer's child process calls `parse_model_files` once for each bundle that a worker has published.
-
 Only `tokenizer.json` is required. `tokenizer_config.json`, `chat_template.jinja`, `generation_config.json` and
 `config.json` are used if they exist. The worker may add two JSON files of its own: `segue.json` (`OVERRIDES`) has
 the chat settings that the operator has given the worker, and `segue_images.json` (`IMAGES`) says whether and how the

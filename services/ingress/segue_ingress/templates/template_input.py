@@ -1,7 +1,4 @@
-"""Convert a conversation to the plain data that chat templates expect, escaping every string from the client.
-
-Escaping inserts a mark into any text that could become a control token, such as `<|im_end|>` (`control_tokens`).
-"""
+"""Convert a conversation to the plain data that chat templates expect, escaping every string from the client."""
 
 from __future__ import annotations
 

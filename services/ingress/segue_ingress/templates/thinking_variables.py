@@ -1,9 +1,7 @@
 """Choose the template variables that turn a model's reasoning on or off.
 
 Templates disagree on these. Some read a boolean thinking switch, one of the `THINKING_SWITCHES` such as
-`enable_thinking`. Others read `reasoning_effort`, and know some of the `EFFORTS` from "none" to "max". For each
-request, `chat_template` adds the operator's defaults (`with_defaults`), and then adapts the result to the template
-(`fit_variables`).
+`enable_thinking`. Others read `reasoning_effort`, and know some of the `EFFORTS` from "none" to "max".
 """
 
 from __future__ import annotations

@@ -17,8 +17,6 @@ So the bucket is overdrawn by at most one grant, plus the prompts that were admi
 An answer that has used up its grant takes the next without interruption if it can. Otherwise it is throttled: its slice
 ends, and it holds nothing on a worker while it waits. A non-preemptible answer must not be interrupted, so it gets a
 single grant for its whole output.
-
-`Grants` only decides when a grant is available. Each request's `quota.Allowance` takes its grants and uses them up.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Count one tenant's requests and tokens against its limits. Handlers call `Quota.admit` before they generate.
+"""Count one tenant's requests and tokens against its limits.
 
-Each per-minute limit is a `TokenBucket`, which holds one minute's worth and refills continuously. A request pays for
-its prompt at admission and for its output as it is generated. Nothing is charged for `max_tokens`, which is often the
-whole context. So that many answers at once cannot overdraw the bucket without bound, each needs a grant, which is the
-permission to generate up to 1,024 more tokens (`Grants`). The limit `concurrent_requests` is a number of slots.
+Each per-minute limit is a `TokenBucket`. A request pays for its prompt at admission and for its output as it is
+generated. Nothing is charged for `max_tokens`, which is often the whole context. So that many answers at once cannot
+overdraw the bucket without bound, each needs a grant (`grants`). The limit `concurrent_requests` is a number of slots.
 
 A request passes these checks in order:
 
@@ -211,8 +210,8 @@ class Quota:
 class Allowance:
     """One admitted request's access to its tenant's tokens per minute. Each running choice holds one grant.
 
-    A choice is one of the request's `n` answers. It runs each slice inside the context manager `slice`. For each batch
-    of tokens, it calls `allowed_tokens` and then `charge`.
+    A choice runs each slice inside the context manager `slice`. For each batch of tokens, it calls `allowed_tokens`
+    and then `charge`.
 
     Args:
         background: Whether the request is a background response, which is the last to get a grant.

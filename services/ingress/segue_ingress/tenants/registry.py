@@ -1,8 +1,7 @@
 """Authenticate API keys, map them to tenants, and follow changes to the keys file.
 
-Tenants never share KV cache. Each has a secret salt that seeds the hashes of its prefixes, derived from the tenant id
-and the cluster's secret (`segue.continuation.tenancy`), so rotating keys keeps the cache. Salts are never logged or
-sent to clients.
+A tenant's salt is derived from the tenant id and the cluster's secret (`segue.continuation.tenancy`), so rotating keys
+keeps the cache. Salts are never logged or sent to clients.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rate limiter behind a tenant's requests per minute and tokens per minute. It is unrelated to the S3 bucket.
+"""The rate limiter behind a tenant's requests per minute and tokens per minute.
 
 A unit is one request or one token, depending on the limit. With a limit of 600, the bucket refills by 10 per second:
 

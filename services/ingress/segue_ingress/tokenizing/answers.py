@@ -10,10 +10,7 @@ the next request. `chat_prompt` therefore uses this module twice:
 2. When a prompt repeats the earlier prompt's text and a reply with that digest, `match_reply` decides which part of the
    new text the ids may replace. That runs in the tokenizer's child process.
 
-A reply is the assistant's message that was parsed from the generated ids, and a turn is the template's text for it.
-
-Control tokens, such as `<|im_end|>`, structure a prompt. If a client writes one, the rendered text has the character
-`MARK` inside it, so that it stays ordinary text and `control_tokens.pattern` does not match it.
+An answer is the ids that the model generated, and a reply is the assistant's message that was parsed from them.
 """
 
 from __future__ import annotations
@@ -87,23 +84,23 @@ def match_reply(
     stops = (token.start() for token in special_tokens if token_ids.get(token[0]) in tokenizer.chat_stop_ids)
     has_stop_after_text = tokenizer.stops_before_calls and reply.content.strip()
     for stop in islice(stops, 2 if has_stop_after_text else 1):
-        turn = text[:stop]
-        if not _reaches_calls(reply, turn):
+        rendering = text[:stop]
+        if not _reaches_calls(reply, rendering):
             continue
-        if not _is_same_turn(tokenizer, generated, reply, turn):
+        if not _is_same_reply(tokenizer, generated, reply, rendering):
             return None
         return ReplyMatch(tokens=len(generated) - 1, characters=stop)  # The stop token is left to the template.
     return None
 
 
-def _count_text_ids(tokenizer: LocalTokenizer, generated: Sequence[int], turn: str) -> int | None:
-    """Return how many leading ids decode to exactly `turn`, or None if no number does or they have a control token.
+def _count_text_ids(tokenizer: LocalTokenizer, generated: Sequence[int], rendering: str) -> int | None:
+    """Return how many leading ids decode to exactly `rendering`, or None if none do or they have a control token.
 
     Ids may be left over, because a stop string or the template may have cut the reply.
     """
-    if tokenizer.control_tokens.pattern.search(turn):
+    if tokenizer.control_tokens.pattern.search(rendering):
         return None
-    text = turn.replace(MARK, "")
+    text = rendering.replace(MARK, "")
     detokenizer = Detokenizer(tokenizer.token_bytes)
     position = 0
     for count, token in enumerate(generated):
@@ -118,21 +115,21 @@ def _count_text_ids(tokenizer: LocalTokenizer, generated: Sequence[int], turn: s
     return len(generated) if position == len(text) and detokenizer.at_character_boundary else None
 
 
-def _reaches_calls(reply: Message, turn: str) -> bool:
-    """Return whether `turn` includes the reply's calls. Some templates give the text before them a turn of its own."""
-    rest = turn.replace(MARK, "")
+def _reaches_calls(reply: Message, rendering: str) -> bool:
+    """Return whether `rendering` includes the calls. Some templates give the text before them its own turn."""
+    rest = rendering.replace(MARK, "")
     rest = rest.replace((reply.reasoning or "").strip(), "", 1)
     rest = rest.replace(reply.content.strip(), "", 1)
     return all(call.name in rest for call in reply.tool_calls)
 
 
-def _is_same_turn(tokenizer: LocalTokenizer, generated: Sequence[int], reply: Message, turn: str) -> bool:
-    """Return whether the ids from which `reply` was parsed may stand for `turn`, the template's rendering of it."""
+def _is_same_reply(tokenizer: LocalTokenizer, generated: Sequence[int], reply: Message, rendering: str) -> bool:
+    """Return whether the ids from which `reply` was parsed may stand for the template's `rendering` of it."""
     stop_positions = [i for i, token in enumerate(generated) if token in tokenizer.chat_stop_ids]
     if stop_positions != [len(generated) - 1]:
         return False  # The output was cut short, or it ran past the end of the turn.
 
-    plain = turn.replace(MARK, "")
+    plain = rendering.replace(MARK, "")
     if reply.content.strip() not in plain or (reply.reasoning or "").strip() not in plain:
         return False  # The template drops this part from the history, so the model must not see it again.
 
@@ -143,6 +140,6 @@ def _is_same_turn(tokenizer: LocalTokenizer, generated: Sequence[int], reply: Me
     # prefilling the arguments again, which may be a long file.
     control = tokenizer.control_tokens
     in_text = set(control.pattern.findall(f"{reply.content} {reply.reasoning or ''}"))
-    template_counts = Counter(control.pattern.findall(turn))
+    template_counts = Counter(control.pattern.findall(rendering))
     generated_counts = Counter(generated[:-1])
     return all(generated_counts[control.ids[token]] <= template_counts[token] for token in in_text)

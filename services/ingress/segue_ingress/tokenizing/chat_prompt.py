@@ -3,15 +3,14 @@
 An agent sends its whole history with every request. `build_chat_prompt` splits the rendered text into segments at
 special tokens, and takes the ids of known segments from the tenant's token cache (`segments`).
 
-A model may generate `[th, e]` where the tokenizer would produce `[the]`, and only the model's own ids match the
-workers' KV cache. They are therefore carried from one request to the next, and spliced into its prompt:
+Only the model's own ids for an answer match the workers' KV cache (`answers`). They are therefore carried from one
+request to the next, and spliced into its prompt:
 
     request 1   | system | user | assistant: |  <- the model generates "Hi", and `cache_turn` stores those ids
     request 2   | system | user | assistant: Hi | user | assistant: |
                   cached   cached the stored ids  new    cached
 
-An answer is the ids that the model generated, and a reply is the assistant's message that was parsed from them. A turn
-is a prompt together with its answer. Its ids pass through three stages:
+A turn is a prompt together with its answer. Its ids pass through three stages:
 
 1. Open. The prompt is known, and the model is still generating (`OpenTurn`).
 2. Closed. `close_turn` has stored the ids as `TurnTokens`. The text that they stand for is not known yet, because the
@@ -19,8 +18,7 @@ is a prompt together with its answer. Its ids pass through three stages:
 3. Placed. The next prompt has repeated the turn, and `_place_turn` has found the segments that the ids replace.
 
 A closed turn comes from this ingress's token cache, or from `Conversation.previous_turn` if the request continues a
-stored response. In `Segments`, `bounds[i]` is the character at which segment `i` starts, and `prefix_digests[i]` is a
-digest of all text before that character. Above, the cache has these entries for the first turn:
+stored response. Above, the cache has these entries for the first turn:
 
     stage    key                                                              ids
     closed   digest of `system user`, followed by the `reply_digest` of "Hi"  those of `assistant: Hi`

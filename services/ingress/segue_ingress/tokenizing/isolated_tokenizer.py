@@ -1,20 +1,17 @@
 """Run a model's tokenizer and chat template in child processes, and call functions there. This is the ingress's side.
 
-Both come from the model's bundle, which is untrusted: a crafted file can loop, crash or exhaust memory.
-`upstream.tokenizer_cache` starts one `IsolatedTokenizer` for each bundle, which has up to three processes. Their code
-is in `tokenizer_process`.
+Both come from the model's bundle, which is untrusted: a crafted file can loop, crash or exhaust memory. Each bundle has
+up to three processes. Their code is in `tokenizer_process`.
 
     ingress --- control socket ---> fork server      loads the bundle once, and forks the other two on demand
             --- socket -----------> step process     runs small steps, which take milliseconds
             --- socket -----------> step process     runs large steps, so that short prompts never wait for long ones
 
-A step is one function call, such as rendering a conversation or encoding some text. It has nothing to do with an
-engine's steps. The caller estimates from its input whether it is small. The function and its arguments are pickled, and
-the process calls it with the loaded tokenizer. Several steps may be in flight on one socket, and replies come in the
-same order. Each message is its length, followed by a pickle of the request, the result or an exception.
+A step is one function call, such as rendering a conversation or encoding some text. The caller estimates from its input
+whether it is small. The function and its arguments are pickled, and the process calls it with the loaded tokenizer.
+Several steps may be in flight on one socket, and replies come in the same order.
 
-A process is frozen if it gives no reply for `_FROZEN_S`. `SilenceTimer` and `silence_timeout` measure that time, and
-leave out any time for which the ingress itself was stalled.
+A process is frozen if it gives no reply for `_FROZEN_S`. Time for which the ingress itself was stalled does not count.
 
     Failure                              Result
     A step exceeds its CPU or memory     Its process dies, and it raises `BundleError`. The steps queued behind it raise
@@ -214,7 +211,6 @@ class _StepProcess:
 
     async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
         """Wait for one of the `max_pending` permits, send the step, and return its result or raise its error."""
-        # `CURRENT_TENANT` is a context variable with the tenant of the request that this task serves.
         async with self._permits.hold(CURRENT_TENANT.get()):
             request = await offload(partial(pickle.dumps, (self._cpu_s, step, arguments)), inline=small)
             writer = self._writer or await self._connect()

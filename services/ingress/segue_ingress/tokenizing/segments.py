@@ -1,7 +1,7 @@
 """Split a rendered prompt into segments at special tokens, and tokenize only the segments that are not cached.
 
-A tokenizer never merges across a special token, so a segment has the same ids wherever it stands. `chat_prompt` uses
-this for every chat. A conversation's second request repeats most segments of the first:
+A tokenizer never merges across a special token, so a segment has the same ids wherever it stands. A conversation's
+second request repeats most segments of the first:
 
     >>> special = re.compile("<user>|<model>")
     >>> first = Segments.split("<user>Hi<model>", special, tokenizer_digest=b"")
@@ -23,12 +23,11 @@ model generated for "Hello" may be used instead of the tokenizer's:
 
 An image is a segment too: the text has a short reference to it, and its ids are `Image.placeholder_ids`.
 
-A `Piece` is some ids together with the `length` of their text in characters. The token cache holds three kinds:
+The token cache holds three kinds of `Piece`:
 
 1. A whole segment. The key is the digest of its text, because a segment may recur anywhere.
-2. About 16,000 characters of a longer segment. The tokenizer encodes long text in such pieces, and a `Span` marks the
-   characters that are still left. The key is the digest of the text in and around the piece. This serves templates
-   without special tokens, whose only segment grows with every request.
+2. About 16,000 characters of a longer segment (`pieces`). The key is the digest of the text in and around the piece.
+   This serves templates without special tokens, whose only segment grows with every request.
 3. An answer, which is a run of whole segments that ends with ids that the model generated, such as `<model>Hello`. The
    key is the chained digest of all text up to its end. The workers hold the KV cache of these ids, so an answer takes
    precedence over the other two kinds. Using its ids in place of the tokenizer's is called splicing.

@@ -1,13 +1,7 @@
 """A model's tokenizer and chat template, used with bounded memory and without blocking the event loop.
 
 The model's files are untrusted, so there are two classes. Requests use a `ModelTokenizer`, which has only plain data
-such as the stop ids. For any real work it sends a step, which is one function call, to a `LocalTokenizer` in a child
-process (`isolated_tokenizer`).
-
-A text is encoded in pieces of about 16,000 characters, to bound the memory (`pieces`). A `Span` is a range of the text
-that is still to be encoded, and a `Piece` has the ids and the length of one part that has been encoded.
-
-`LocalTokenizer` derives the plain data once, while it loads the model's files.
+such as the stop ids. For any real work it sends a step to a `LocalTokenizer` in a child process (`isolated_tokenizer`).
 """
 
 from __future__ import annotations
@@ -164,9 +158,7 @@ class LocalTokenizer(ModelTokenizer):
 
     Attributes:
         backend: The tokenizer of the `tokenizers` library.
-        control_tokens: The added tokens that only the chat template may write, such as `<|im_end|>`. Where a client
-            has written one, the rendered text has an escape character in it. `control_tokens.encode` encodes such a
-            token as ordinary characters, and is otherwise `backend.encode` without added special tokens.
+        control_tokens: The added tokens that only the chat template may write, such as `<|im_end|>`.
         template: The chat template, if the model has one.
         roles_after_stop: Has "user" if the template writes a stop token between an answer and a user message after it,
             and "tool" if it writes one between a call and its result.

@@ -1,20 +1,16 @@
 """The child processes that run one model's tokenizer and chat template, which are untrusted.
 
 A crafted tokenizer.json can make the Rust library loop, panic or abort, and Jinja's sandbox limits neither time nor
-memory. Only a process can be stopped in all of these cases. `isolated_tokenizer` starts this module and is its client.
+memory. Only a process can be stopped in all of these cases. `isolated_tokenizer` is the client of these processes.
 
 The first process is a fork server. Its stdin is a socket, from which it reads the model's bundle. It loads the
 tokenizer, and replies with its metadata. For each socket that it is sent afterwards, it forks a step process.
 
-A step process runs steps in order. A step is a pickled function with arguments, such as rendering a conversation, which
-is called with the tokenizer. A step that exceeds a limit ends only its own process, and the next fork need not load the
-files again.
+A step process runs steps in order. A step that exceeds a limit ends only its own process, and the next fork need not
+load the files again.
 
 Each message is a length and then the data. A reply is a pickled result or exception. Each process ends when its socket
 is closed.
-
-`limit_cpu(seconds)` makes the kernel end the process after that much further CPU time, and `limit_cpu(0)` lifts the
-limit.
 """
 
 from __future__ import annotations

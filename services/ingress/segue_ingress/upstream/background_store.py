@@ -1,8 +1,6 @@
 """The client of the catalog's calls for background responses (protos/segue/v1/background.proto).
 
-A background response is generated without a client. The ingress that generates it is its holder, and keeps it under a
-lease, whose id is the `holder` in these calls. The holder stores new tokens with `sync`, and any ingress can `read`
-them. Only `responses/background` uses this module.
+The `holder` in these calls is the id of an ingress's lease.
 """
 
 from __future__ import annotations

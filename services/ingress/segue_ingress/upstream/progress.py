@@ -1,6 +1,5 @@
 """Track how far one answer has got, and build the message that continues it on a router. This module does no I/O.
 
-`router_client` sends each `Progress.submission` to a router, and passes the tokens that come back to `Progress.add`.
 Most answers need one submission. There are two reasons for another:
 
 - The submission failed, for example because the router was lost. The rest of the same slice is submitted again.

@@ -1,7 +1,6 @@
 """Run one answer on a router, and fail over to another router without breaking its token stream.
 
-`inference/generation.py` and background responses call `RouterClient.generate` once for each answer. From the largest
-unit to the smallest:
+These are the units of work, from the largest to the smallest:
 
     answer       One output. A client that sets `n` asks for several answers to one prompt, which the API calls choices.
     slice        A part of an answer. There is only one, unless a thinking budget or a token limit ends it early.
@@ -14,15 +13,7 @@ The code has a loop for each of the first three:
       _run_with_failover        for each submission of the slice
         _receive_deliveries       for each message of the submission
 
-The answer's `Progress` keeps the tokens received so far, and includes them in each submission that it builds. The loops
-branch on these attributes of it:
-
-    delivered         the generated tokens received so far
-    slice_finished    the current slice has all its tokens
-    finished          the whole answer has all its tokens, or has been `stopped`
-    stopped           set here if the answer ends for a reason that its tokens do not show, such as a stop string
-    submitted         set here once a router has been sent the request
-    shed              set here if the request fails for lack of capacity or workers, for the autoscaler's metrics
+The answer's `Progress` keeps the tokens received so far, and includes them in each submission that it builds.
 
 A submission that fails raises `ApiError`, which ends the answer, or one of these:
 

@@ -1,8 +1,7 @@
 """Fetch the bundles that workers have published, and keep the most recently used ones loaded.
 
-A loaded bundle is a set of child processes (`IsolatedTokenizer`), because its tokenizer and chat template are not
-trusted. `model_directory` calls `get` for each request, and receives a `ModelTokenizer`. That object sends each step of
-work, such as rendering a template or encoding a text, through `TokenizerCache._run` to those processes.
+A loaded bundle is a set of child processes (`IsolatedTokenizer`). Requests get a `ModelTokenizer`, which sends each
+step through `TokenizerCache._run` to those processes.
 
 A bundle is loaded by its first request, or ahead of it once the catalog lists it (`set_listed`):
 

@@ -118,9 +118,6 @@ def make_ending(ended_ms: int, details: Json, *, cancelled: bool, error: ApiErro
 class Transcript:
     """The events of one response: those of `begin`, of `feed` for all its tokens, and of `end` or `fail`.
 
-    A `ChoiceOutput` parses the tokens into pieces of text, reasoning and tool calls. A `ResponseBuilder` turns those
-    into the events of the Responses API, and into the response object.
-
     Args:
         response: The stored response object, in any status.
         token_bytes: The vocabulary of the job's bundle.
