@@ -1,6 +1,6 @@
 """Record the README's animation, in which a worker gets `kill -9` in the middle of an answer (`make recording`).
 
-The script starts a cluster with the default model, types into three tmux panes, and records them with termtosvg at
+The script starts a cluster with the default model, types into two tmux panes, and records them with termtosvg at
 their real speed. It leaves the old picture in place and fails, unless the other worker finished the answer with KV
 cache from the object store. Use an idle machine.
 """
@@ -29,10 +29,9 @@ PICTURE = DOCS / "images" / "failover.svg"
 DOCUMENT = DOCS.parent / "cli" / "segue_cli" / "demo" / "text.txt"
 COLUMNS = 106
 ROWS = 29
-# The ids of the three panes. tmux numbers them in the order of their creation.
+# The ids of the two panes. tmux numbers them in the order of their creation.
 CHAT = "%0"
 TOP = "%1"
-SHELL = "%2"
 FIRST_QUESTION = "Where is the lighthouse? Answer in one sentence."
 SECOND_QUESTION = "Tell the story of the clock in one paragraph."
 TIMEOUT_S = 300.0
@@ -78,9 +77,8 @@ class Terminal:
         self.tmux("set", "-g", "pane-border-status", "top")
         self.tmux("set", "-g", "pane-border-format", " #[fg=cyan,bold]#{pane_title} ")
         self.tmux("set", "-g", "pane-active-border-style", "default")
-        self.tmux("split-window", "-l", "13", *shell)
-        self.tmux("split-window", "-l", "2", *shell)
-        for pane, title in {CHAT: "segue chat", TOP: "segue top", SHELL: "shell"}.items():
+        self.tmux("split-window", "-l", "10", *shell)
+        for pane, title in {CHAT: "segue chat", TOP: "segue top"}.items():
             self.tmux("select-pane", "-t", pane, "-T", title)
 
     def type(self, pane: str, text: str) -> None:
@@ -100,12 +98,12 @@ class Terminal:
             match = re.search(pattern, text, re.S)
             if match:
                 return match
-            if time.monotonic() > deadline or "[failed" in text:
+            if time.monotonic() > deadline or "[failed" in text or "[refused" in text:
                 raise RuntimeError(f"expected {pattern!r}, but the terminal shows:\n{text}")
             time.sleep(0.2)
 
 
-def record(terminal: Terminal, pids: dict[str, int | None], termtosvg: Path) -> None:
+def record(terminal: Terminal, termtosvg: Path) -> None:
     """Run a conversation's first turn, record the second turn with the kill, and write the picture."""
     shutil.copy(DOCUMENT, terminal.folder / "logbook.txt")
     terminal.enter(TOP, "segue top")
@@ -121,12 +119,13 @@ def record(terminal: Terminal, pids: dict[str, int | None], termtosvg: Path) -> 
     with subprocess.Popen(command, env=terminal.env, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as recorder:
         try:
             time.sleep(2)
+            terminal.type(CHAT, "/kill")
+            terminal.enter(CHAT)
+            terminal.wait_for(CHAT, r"will get kill -9.*\n>")
+            time.sleep(1)
             terminal.type(CHAT, SECOND_QUESTION)
             terminal.enter(CHAT)
-            terminal.wait_for(CHAT, re.escape(SECOND_QUESTION) + r"\s+\S.{60}")
-            terminal.type(SHELL, f"kill -9 {pids[victim]}  # {victim}")
-            terminal.enter(SHELL)
-            status = terminal.wait_for(CHAT, re.escape(SECOND_QUESTION) + r".*(\[worker-.*\])")[1]
+            status = terminal.wait_for(CHAT, re.escape(SECOND_QUESTION) + r".*(\[worker-[^\]]*\])")[1]
             terminal.wait_for(TOP, "latest 2, [^;]*; 0 unfinished")
             time.sleep(1.5)
         finally:
@@ -157,13 +156,13 @@ async def main(termtosvg: Path, folder: Path) -> None:
             router=cluster.router_target,
             catalog=cluster.catalog_target,
             s3_settings={},
+            pid=os.getpid(),
         )
-        pids = {name: worker.child.pid for name, worker in cluster.workers.items()}
         terminal = Terminal(folder)
         with announce(addresses):
             try:
                 terminal.open()
-                await asyncio.to_thread(record, terminal, pids, termtosvg)
+                await asyncio.to_thread(record, terminal, termtosvg)
             finally:
                 terminal.tmux("kill-server")
 

@@ -23,9 +23,6 @@ TIMEOUT_S = 900.0
 # The test itself runs from .venv, so make must not install that again.
 MAKE = 'make() { command make --old-file .venv/.runtime "$@"; }\n'
 LOG = "first-terminal.log"
-STORY = "second-terminal.log"
-# The page says to kill the worker after the story's first sentence or two.
-STORY_BYTES_BEFORE_KILL = 100
 
 
 class Attempt(NamedTuple):
@@ -74,7 +71,7 @@ async def first_terminal(command: str, checkout: Path) -> AsyncIterator[str]:
 @pytest.mark.usefixtures("no_cluster")
 async def test_the_tutorial_works_word_for_word(checkout: Path) -> None:
     page = (REPO_ROOT / "docs/tutorial.md").read_text()
-    up, exports, request, chat, cache_ls, story, kill, install, agent = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
+    up, exports, request, chat, cache_ls, story, install, agent = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
     async with first_terminal(up, checkout) as url:
         # The page asks for this change if the usual port was taken.
         exports = exports.replace("http://127.0.0.1:8000", url)
@@ -98,26 +95,15 @@ async def test_the_tutorial_works_word_for_word(checkout: Path) -> None:
             if re.search(r"^[0-9a-f]{32} +[2-9] ", (await run(cache_ls)).stdout, re.MULTILINE):
                 break
 
-        # The page asks for this change if the other worker answered the chat.
-        killed = second.worker
-        kill = re.sub(r"worker-\d", killed, kill)
-        story_file = checkout / STORY
-        story_file.touch()
-        async with asyncio.TaskGroup() as terminals:
-            telling = terminals.create_task(run(f"{{ {story}}} > {STORY}\n"))
-            async for _ in poll("the story has begun", TIMEOUT_S):
-                if story_file.stat().st_size >= STORY_BYTES_BEFORE_KILL:
-                    break
-            await run(kill)
-            before = story_file.read_bytes()
-        after = story_file.read_bytes().removeprefix(before)
-        print(before.decode(), "<killed>", after.decode(), sep="")
-
-        interrupted, resumed = attempts(telling.result())
-        assert after.strip()
-        assert interrupted.worker == killed != resumed.worker
+        failover = await run(story)
+        interrupted, resumed = attempts(failover)
+        killed = interrupted.worker
+        assert killed == second.worker != resumed.worker
+        assert f"[kill -9 {killed}]" in failover.stderr and f"[moved to {resumed.worker} after token" in failover.stderr
         assert resumed.cached >= CHUNK_TOKENS
-        assert f"{killed}   | supervisor: was killed by SIGKILL; starting it again" in (checkout / LOG).read_text()
+        async for _ in poll(f"the first terminal shows the restart of {killed}", TIMEOUT_S):
+            if f"{killed}   | supervisor: was killed by SIGKILL; starting it again" in (checkout / LOG).read_text():
+                break
 
         await run(install)
         # The SDK is someone else's program, so it gets none of the developer's variables.
