@@ -18,6 +18,7 @@ OLDEST_PYTHON = (3, 11)
 NEWEST_PYTHON = (3, 14)
 TORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PROBE_TIMEOUT_S = 10.0
+_EXIT_INTERRUPTED = 130
 _MARKER = ".made-by-segue"  # Only a folder with this file is ever erased.
 _PIP = "pip>=25.1"  # Earlier versions show no progress while they unpack, which takes minutes.
 
@@ -118,13 +119,19 @@ def install_cpu_torch(python: Path, version: str) -> None:
         sources = dict.fromkeys(("PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "PIP_FIND_LINKS"), TORCH_CPU_INDEX)
         listing = _output([*pip, "index", "versions", "--retries", "0", "torch"], PROBE_TIMEOUT_S, **sources)
         install = [*pip, "install", "--no-deps", "--extra-index-url", TORCH_CPU_INDEX, f"torch=={version}"]
-        if f"{version}+cpu" in listing and subprocess.call(install) == 0:
+        if f"{version}+cpu" in listing and _run_step("installing the CPU build of torch", install, python) == 0:
             return
         obstacle = f"{TORCH_CPU_INDEX} did not supply it"
     _report(
         f"torch will come from pip's own sources, because {obstacle}. Unless they have the CPU build, "
         "that adds 3 GB of CUDA libraries, and it still runs on a CPU."
     )
+
+
+def _run_step(title: str, command: "list[str]", python: Path) -> int:
+    """Run a command like the Makefile's `STEP`, in the environment of `python`, and return its exit status."""
+    log = python.parent.parent / "install.log"
+    return subprocess.call([python, Path(__file__).with_name("run_step.py"), log, title, *command])
 
 
 def _output(command: "list[str]", timeout_s: float = 120.0, **variables: str) -> str:
@@ -178,5 +185,7 @@ def main() -> None:
 if __name__ == "__main__":
     try:
         main()
+    except KeyboardInterrupt:
+        sys.exit(_EXIT_INTERRUPTED)
     except OSError as error:
         sys.exit(f"{error}: check that this is a writable folder, and that its disk has space.")

@@ -11,8 +11,8 @@ endif
 # them nor a driver, so they are a step of their own. Their server may be out of reach, and vLLM runs without them.
 $(VLLM_KERNELS): GPU_CHECK := --check-gpu vllm
 $(VLLM_KERNELS): $(call environment,vllm-cuda)
-	@echo "downloading vLLM's precompiled kernels (once; several gigabytes)"
-	@if PATH="$(abspath $(@D))/bin:$$PATH" $(@D)/bin/vllm download-kernels; then $(MARK_INSTALLED); \
+	@if PATH="$(abspath $(@D))/bin:$$PATH" $(STEP) "downloading vLLM's precompiled kernels (once; several gigabytes)" \
+		$(@D)/bin/vllm download-kernels; then $(MARK_INSTALLED); \
 		else echo "The download failed, so vLLM may be slower. The next run tries again, unless you run: touch $@" >&2; fi
 
 .PHONY: setup-vllm test-vllm test-gpu

@@ -22,11 +22,14 @@ $(call environment,$(ENVIRONMENTS)): .venvs/%/.installed: $$(wildcard $(REQUIREM
 	@$(CHECK_$*)
 	@echo "setting up $(@D) (once; up to a few minutes)"
 	@$(CREATE_VENV) $(if $(filter $(REQUIREMENTS)/%,$?),--clear) $(GPU_CHECK) $(addprefix --torch ,$(TORCH_$*)) $(@D)
-	@$(if $(wildcard $(REQUIREMENTS)/$*.txt),$(@D)/bin/python -m pip install --requirement $(REQUIREMENTS)/$*.txt)
-	@$(if $(wildcard $(REQUIREMENTS)/$*.lock),$(@D)/bin/python -m pip install --no-deps --requirement $(REQUIREMENTS)/$*.lock)
+	@$(if $(wildcard $(REQUIREMENTS)/$*.txt),$(call install,$(REQUIREMENTS)/$*.txt))
+	@$(if $(wildcard $(REQUIREMENTS)/$*.lock),$(call install,$(REQUIREMENTS)/$*.lock,--no-deps))
 	@$(if $(BASE_$*),"$(BASE_$*)" -c 'import site; print(*site.getsitepackages(), sep="\n")' > $(SITE_PACKAGES)/base.pth)
 	@$(FINISH_$*)
 	@$(MARK_INSTALLED)
+
+# Install a file of requirements, with further options for pip.
+install = $(STEP) "installing the packages of $(1)" $(@D)/bin/python -m pip install $(strip $(2) --requirement $(1))
 
 # The folder of the environment that the rule is creating, as the shell finds it.
 SITE_PACKAGES = $$(echo $(@D)/lib/python*/site-packages)
@@ -43,7 +46,7 @@ TORCH_newest := requirements.lock
 
 TORCH_clients := $(REQUIREMENTS)/clients.txt
 $(call environment,agents): tests/agents/package.json | setup
-FINISH_agents = $(BIN)/python -m tests.agents.install
+FINISH_agents = $(STEP) "installing the agents of tests/agents/package.json" $(BIN)/python -m tests.agents.install
 
 # vLLM
 
