@@ -39,6 +39,16 @@ def test_no_flag_seems_to_take_a_value(path: tuple[str, ...]) -> None:
     assert "bool" not in result.output
 
 
+@pytest.mark.parametrize("path", COMMANDS, ids=" ".join)
+def test_nothing_is_cut_off_at_80_columns(path: tuple[str, ...]) -> None:
+    text = CliRunner().invoke(app, [*path, "--help"], env={"COLUMNS": "80"}).output
+    flags = {flag for parameter in COMMANDS[path].params for flag in parameter.opts if flag.startswith("-")}
+    assert flags <= set(re.findall(r"[\w-]+", text))
+    assert "…" not in text
+    assert not re.search(r"--([\w-]+-)?$", text, re.MULTILINE), "a line ends within a flag's name"
+    assert max(map(len, text.splitlines())) <= 80
+
+
 def test_options_follow_the_last_subcommand_and_every_command_for_a_cluster_takes_a_namespace() -> None:
     for path, command in COMMANDS.items():
         options = {option for parameter in command.params for option in parameter.opts}

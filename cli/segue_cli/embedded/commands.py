@@ -62,7 +62,7 @@ VllmPython = Annotated[
 ]
 VllmArgs = Annotated[
     str | None,
-    typer.Option(metavar="TEXT", help="Further engine arguments for vLLM, such as '--tensor-parallel-size 2'."),
+    typer.Option(metavar="TEXT", help="'--tensor-parallel-size 2', or any other engine arguments for vLLM."),
 ]
 
 
