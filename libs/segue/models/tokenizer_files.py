@@ -14,7 +14,9 @@ vLLM's environment imports this module too, so it must not need protobuf.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +30,9 @@ ADDED_TOKENS = "added_tokens.json"
 
 _GROUPS = ("additional_special_tokens", "extra_special_tokens", "model_specific_special_tokens")
 """Each of these keys holds special tokens, either in a list or by name."""
+
+_ADDED_TOKENS_KEY = re.compile(r'"added_tokens"\s*:\s*(?=\[)')
+"""No token can match this, because quotes within a string are escaped, and a vocabulary's values are numbers."""
 
 _Token = dict[str, Any]
 """An entry of `added_tokens` in tokenizer.json, without its id."""
@@ -54,15 +59,19 @@ def merged_files(folder: Path, tokenizer: Path | None = None) -> dict[str, bytes
     if tokenizer is not None:
         return files
 
-    content = read_json_object(folder / TOKENIZER)
     try:
+        existing = _read_added_tokens(folder / TOKENIZER)
         special = [*_by_name(config).values(), *_listed(own_config, config)]
-        added = _add_tokens(content, _numbered_tokens(folder, config, content, special), special)
+        wanted = _wanted_tokens(existing, _numbered_tokens(folder, config, existing, special), special)
+        if not wanted:
+            return files
+        content = read_json_object(folder / TOKENIZER)
+        added = _add_tokens(content, wanted)
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         raise ModelFilesError(
             f"the tokenizer's files in {folder} have a malformed token ({error!r})", "Replace them with the originals"
         ) from error
-    if added != content.get("added_tokens", []):
+    if added != existing:
         files[TOKENIZER] = json.dumps(content | {"added_tokens": added}, separators=(",", ":")).encode()
     return files
 
@@ -87,6 +96,17 @@ def read_json_object(file: Path) -> dict[str, Any]:
     if not isinstance(content, dict):
         raise ModelFilesError(f"{file} is not a JSON object", "Replace it with the original")
     return content
+
+
+def _read_added_tokens(file: Path) -> list[_Token]:
+    """Return the `added_tokens` of a tokenizer.json without parsing its vocabulary, which can take a second."""
+    with suppress(OSError, ValueError):  # `read_json_object` explains such errors below.
+        text = file.read_text(encoding="utf-8")
+        key = _ADDED_TOKENS_KEY.search(text)
+        is_complete = text.rstrip().endswith("}")
+        if key and is_complete:
+            return list(json.JSONDecoder().raw_decode(text, key.end())[0])
+    return list(read_json_object(file).get("added_tokens", []))
 
 
 def _by_name(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -128,10 +148,10 @@ def _token(given: Any, *, special: bool) -> _Token:
 
 
 def _numbered_tokens(
-    folder: Path, config: Mapping[str, Any], tokenizer: Mapping[str, Any], special: Iterable[Any]
+    folder: Path, config: Mapping[str, Any], existing: Iterable[_Token], special: Iterable[Any]
 ) -> list[_Token]:
     """Return the tokens that other files list by id, in that order, unless tokenizer.json has them already."""
-    present = {token["content"]: token for token in tokenizer.get("added_tokens", [])}
+    present = {token["content"]: token for token in existing}
     if "added_tokens_decoder" not in config:
         ids = read_json_object(folder / ADDED_TOKENS)
         special_texts = {_text(token) for token in special}
@@ -149,18 +169,20 @@ def _numbered_tokens(
     return tokens
 
 
-def _add_tokens(tokenizer: Mapping[str, Any], numbered: Iterable[_Token], special: Iterable[Any]) -> list[_Token]:
-    """Return the tokenizer's `added_tokens` with further tokens. Only the `numbered` ones replace existing flags."""
-    existing = tokenizer.get("added_tokens", [])
+def _wanted_tokens(existing: Iterable[_Token], numbered: Iterable[_Token], special: Iterable[Any]) -> dict[str, _Token]:
+    """Return the tokens to add or replace, by their text. Only the `numbered` ones replace existing flags."""
     wanted = {token["content"]: token for token in numbered}
     known_texts = {token["content"] for token in existing}
     for given in special:
         if _text(given) not in known_texts:
             wanted.setdefault(_text(given), _token(given, special=True))
     wanted.pop("", None)  # The tokenizers library ignores an empty token.
-    if not wanted:
-        return list(existing)
+    return wanted
 
+
+def _add_tokens(tokenizer: Mapping[str, Any], wanted: Mapping[str, _Token]) -> list[_Token]:
+    """Return the tokenizer's `added_tokens` together with the wanted ones."""
+    existing = tokenizer.get("added_tokens", [])
     vocab = tokenizer["model"]["vocab"]
     if isinstance(vocab, list):  # A Unigram model lists pairs of a piece and its score.
         vocab = {piece: index for index, (piece, _) in enumerate(vocab)}

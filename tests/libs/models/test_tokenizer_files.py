@@ -12,7 +12,7 @@ from transformers import AutoTokenizer
 
 from segue.models.bundle import pack, read_bundle, unpack
 from segue.models.errors import ModelFilesError
-from segue.models.tokenizer_files import ADDED_TOKENS, SPECIAL_TOKENS_MAP, TOKENIZER, TOKENIZER_CONFIG
+from segue.models.tokenizer_files import ADDED_TOKENS, SPECIAL_TOKENS_MAP, TOKENIZER, TOKENIZER_CONFIG, merged_files
 from segue_ingress.templates.jinja import JinjaTemplate
 from segue_worker.engines.grammar import load_grammar_tokenizer
 from tests.services.ingress.support.models import BOS, EOS, byte_level, read_model_files, write_folder
@@ -98,6 +98,19 @@ def test_files_that_agree_are_packed_as_they_are(tmp_path: Path) -> None:
         folder = write_model(tmp_path, config, {SPECIAL_TOKENS_MAP: {"bos_token": {"content": "<bos>"}}})
         packed = {file.name: file.read_bytes() for file in folder.iterdir() if file.name != SPECIAL_TOKENS_MAP}
         assert read_bundle(folder) == pack(packed)
+
+
+def test_the_vocabulary_is_not_parsed_if_no_token_is_missing(tmp_path: Path) -> None:
+    file = write_model(tmp_path, NAMES, {}) / TOKENIZER
+    file.write_text(file.read_text().replace('"vocab"', "unparsable"))
+    assert merged_files(file.parent) == {}
+
+
+def test_a_truncated_tokenizer_stops_the_worker(tmp_path: Path) -> None:
+    file = write_model(tmp_path, NAMES, {}) / TOKENIZER
+    file.write_text(file.read_text().partition('"vocab"')[0])
+    with pytest.raises(ModelFilesError, match=r"tokenizer\.json cannot be read as JSON"):
+        read_bundle(file.parent)
 
 
 def test_the_operators_tokenizer_is_used_as_it_is(tmp_path: Path) -> None:
