@@ -23,9 +23,18 @@ _STABLE_RUNS = 6
 _IMPROVEMENT = 0.95
 _PREFILL_BUDGET_S = 8.0
 
+# Without compilation, a first run of seconds is within about 6% of the fastest one. Such an engine therefore stops
+# repeating a phase after this time.
+_UNCOMPILED_BUDGET_S = 1.5
+
 
 async def measure_steps(
-    run_batch: Callable[[int, int], Awaitable[None]], lanes: int, capacity_tokens: int, max_context: int
+    run_batch: Callable[[int, int], Awaitable[None]],
+    lanes: int,
+    capacity_tokens: int,
+    max_context: int,
+    *,
+    compiles: bool = True,
 ) -> None:
     """Run the dummy requests that give an engine its first estimates.
 
@@ -34,22 +43,28 @@ async def measure_steps(
         lanes: The largest batch to run.
         capacity_tokens: The size of the KV cache.
         max_context: Maximum tokens of prompt plus output.
+        compiles: Whether the first runs may spend seconds on compiling or loading kernels, as they do on a GPU.
     """
     # A small KV cache gets shorter prompts: the long one takes at most half of it, and all short ones a quarter.
     max_prompt = max_context - WARMUP_NEW_TOKENS
     long_prompt = min(_LONG_PROMPT_TOKENS, capacity_tokens // 2, max_prompt)
     short_prompt = min(_SHORT_PROMPT_TOKENS, capacity_tokens // (4 * lanes), max_prompt)
 
-    # Measure prefill and a decode batch of one.
-    durations: list[float] = []
-    while long_prompt > 1 and not has_converged(durations) and sum(durations) < _PREFILL_BUDGET_S:
+    async def time_batch(size: int, prompt_tokens: int) -> float:
         started = time.monotonic()
-        await run_batch(1, long_prompt)
-        durations.append(time.monotonic() - started)
+        await run_batch(size, prompt_tokens)
+        return time.monotonic() - started
+
+    # Measure prefill and a decode batch of one.
+    budget_s = _PREFILL_BUDGET_S if compiles else _UNCOMPILED_BUDGET_S
+    durations: list[float] = []
+    while long_prompt > 1 and not has_converged(durations) and sum(durations) < budget_s:
+        durations.append(await time_batch(1, long_prompt))
 
     # Measure a full decode batch.
     if short_prompt > 0 and lanes > 1:
-        for _ in range(2):  # The first run includes compilation.
+        first_run_s = await time_batch(lanes, short_prompt)
+        if compiles or first_run_s < _UNCOMPILED_BUDGET_S:
             await run_batch(lanes, short_prompt)
 
 

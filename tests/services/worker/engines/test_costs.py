@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import itertools
 import random
+from types import SimpleNamespace
 
 import pytest
 
 from segue_worker.engines.costs import Backlog, Estimate, StepCosts
-from segue_worker.engines.warm_up import has_converged
+from segue_worker.engines.warm_up import has_converged, measure_steps
 
 STEP_TOKENS = 512
 
@@ -101,6 +102,23 @@ def test_warm_up_continues_while_runs_get_faster(slow_runs: int) -> None:
     while not has_converged(durations):
         durations.append(next(runs))
     assert min(durations) < 33.0
+
+
+@pytest.mark.parametrize(
+    ("compiles", "run_s", "batch_sizes"),
+    [(True, 3.0, [1, 1, 1, 8, 8]), (False, 3.0, [1, 8]), (False, 0.01, [1] * 7 + [8, 8])],
+)
+async def test_warm_up_repeats_long_runs_only_if_the_engine_compiles(
+    monkeypatch: pytest.MonkeyPatch, compiles: bool, run_s: float, batch_sizes: list[int]
+) -> None:
+    sizes: list[int] = []
+    monkeypatch.setattr("segue_worker.engines.warm_up.time", SimpleNamespace(monotonic=lambda: run_s * len(sizes)))
+
+    async def run_batch(size: int, _prompt_tokens: int) -> None:
+        sizes.append(size)
+
+    await measure_steps(run_batch, lanes=8, capacity_tokens=8_192, max_context=8_192, compiles=compiles)
+    assert sizes == batch_sizes
 
 
 def test_an_unmeasured_batch_size_uses_the_next_larger_or_the_largest(costs: StepCosts) -> None:

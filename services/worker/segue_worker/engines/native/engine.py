@@ -1,8 +1,7 @@
 """The native engine: connects the page pool to the PyTorch step loop and the KV cache tensors.
 
-The base class `PagedEngine` implements admission, the prefix cache and most of the interface in `engines/base.py`. This
-class forwards its hooks to `DeviceLoop`, which runs the model on its own thread, and to `PageCopier`, which copies KV
-cache between the device and host memory. It also runs the warm-up. `factory.py` builds it.
+`PagedEngine` implements most of the engine interface. This subclass forwards its hooks to `DeviceLoop` and
+`PageCopier`, and runs the warm-up.
 """
 
 from __future__ import annotations
@@ -128,7 +127,11 @@ class NativeEngine(PagedEngine):
                 await self._copier.probe()
                 capacity_tokens = min(self.kv.pages.values()) * self._info.page_size
                 await measure_steps(
-                    self._run_dummy_batch, self._info.lanes, capacity_tokens, self._info.model.max_context
+                    self._run_dummy_batch,
+                    self._info.lanes,
+                    capacity_tokens,
+                    self._info.model.max_context,
+                    compiles=self.kv.device.type != "cpu",
                 )
         self.loop.finish_warm_up()
 

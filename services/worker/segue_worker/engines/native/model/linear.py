@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import platform
+from concurrent.futures import ThreadPoolExecutor
 from typing import cast
 
 import torch
@@ -20,6 +21,8 @@ from segue.models.errors import UnsupportedArchitectureError, UnsupportedDeviceE
 # Below this size, oneDNN's overhead for each call and for each new batch size exceeds the gain.
 _MIN_PACKED_WEIGHTS = 1 << 16
 _SMALLEST_FLOAT16 = 2.0**-24  # The smallest positive value.
+_BLOCK_WEIGHTS = 1 << 18  # Temporaries of this size stay in the CPU's cache, which makes a scan three times faster.
+_MAX_PACKING_THREADS = 4
 
 # oneDNN compiles a kernel of about 0.6 MB for each matrix shape and batch size, in about 2 ms. It and PyTorch each keep
 # 1,024 by default, which prompts of different lengths would soon fill. They read these variables at first use.
@@ -51,7 +54,7 @@ class Float16Linear(nn.Module):
 
     def __init__(self, linear: nn.Linear) -> None:
         super().__init__()
-        largest = float(linear.weight.abs().max())
+        largest = max(abs(float(extreme)) for extreme in linear.weight.aminmax())
         if largest > torch.finfo(torch.float16).max:
             raise UnsupportedArchitectureError(
                 f"the model has a weight of {largest:g}, which does not fit float16", "Use --quantization none"
@@ -79,7 +82,8 @@ def suits_float16(module: nn.Module, device: torch.device) -> bool:
     if not _can_pack(device):
         return False
     weights = (layer.weight for layer in module.modules() if type(layer) is nn.Linear)
-    rounding_errors = (float((weight.half().float() - weight).abs().max()) for weight in weights)
+    blocks = (block for weight in weights for block in weight.flatten().split(_BLOCK_WEIGHTS))
+    rounding_errors = (float((block.half().float() - block).abs().max()) for block in blocks)
     return all(error < _SMALLEST_FLOAT16 for error in rounding_errors)
 
 
@@ -87,13 +91,19 @@ def pack_linear_layers(module: nn.Module, device: torch.device, quantization: st
     """Replace the `nn.Linear` layers inside `module`. On devices other than an x86-64 CPU, they stay as they are."""
     if not _can_pack(device):
         return
-    # Looking up one layer at a time lets each original weight be freed before the next is packed.
-    for name in [name for name, layer in module.named_modules() if type(layer) is nn.Linear]:
+
+    def pack(name: str) -> None:
+        # Looking a layer up only now lets each original weight be freed as soon as it is packed.
         linear = cast(nn.Linear, module.get_submodule(name))
         if quantization == "float16":
             module.set_submodule(name, Float16Linear(linear))
         elif linear.weight.numel() >= _MIN_PACKED_WEIGHTS:
             module.set_submodule(name, Float32Linear(linear))
+
+    names = [name for name, layer in module.named_modules() if type(layer) is nn.Linear]
+    # FBGEMM packs a layer on one core, which takes about 30 s for a billion weights.
+    with ThreadPoolExecutor(min(torch.get_num_threads(), _MAX_PACKING_THREADS), thread_name_prefix="pack") as threads:
+        list(threads.map(pack, names))
 
 
 def _can_pack(device: torch.device) -> bool:

@@ -143,7 +143,7 @@ async def test_warm_up_excludes_compilation_from_the_costs(
     record = StepCosts.record
     durations_ms = iter([1_000.0])
     monkeypatch.setattr(StepCosts, "record", lambda costs, _, **step: record(costs, next(durations_ms, 30.0), **step))
-    monkeypatch.setattr("segue_worker.engines.warm_up._PREFILL_BUDGET_S", float("inf"))
+    monkeypatch.setattr("segue_worker.engines.warm_up._UNCOMPILED_BUDGET_S", float("inf"))
     settings = WorkerSettings.model_validate(
         {"worker_id": "w", "model": str(folders["tiny"]), "kv_cache_bytes": "16MiB", "lanes": lanes, "threads": 1}
     )
