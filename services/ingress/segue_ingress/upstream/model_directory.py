@@ -1,9 +1,7 @@
 """The models that the ingress serves: the names in the catalog whose workers have published a bundle.
 
-`ModelDirectory` polls the catalog for that list. Request handlers call `find` to get a model together with its
-tokenizer, which `tokenizer_cache` loads from the bundle. A `BundleRef` has two hashes: `digest` identifies the whole
-bundle, and `tokenizer` is the digest of the tokenizer that its workers use. A bundle is usable only if the tokenizer in
-it has that digest.
+A `BundleRef` has two hashes: `digest` identifies the whole bundle, and `tokenizer` is the digest of the tokenizer that
+its workers use. A bundle is usable only if the tokenizer in it has that digest.
 
 A model stays listed when its workers are gone, so that a request for it can make an autoscaler start one.
 """
@@ -35,6 +33,7 @@ from segue_ingress.upstream.tokenizer_cache import RETRY_FETCH_S, LoadError, Tok
 
 _RPC_TIMEOUT_S = 2.0
 _REFRESH_INTERVAL_S = 3.0
+_EMPTY_REFRESH_INTERVAL_S = 0.25  # While there is no model, so that a new cluster lists its first one promptly.
 _MIN_ON_DEMAND_INTERVAL_S = 0.5  # A request for an unknown name causes a refresh only if the last is this old.
 
 log = get_logger(__name__)
@@ -119,7 +118,8 @@ class ModelDirectory:
     async def run(self) -> None:
         """Refresh the list periodically until cancelled."""
         while True:
-            await asyncio.sleep(_REFRESH_INTERVAL_S * random.uniform(0.7, 1.3))  # noqa: S311
+            interval_s = _REFRESH_INTERVAL_S if self._models else min(_REFRESH_INTERVAL_S, _EMPTY_REFRESH_INTERVAL_S)
+            await asyncio.sleep(interval_s * random.uniform(0.7, 1.3))  # noqa: S311
             await self._refresh()
 
     def list_models(self) -> list[ListedModel]:
