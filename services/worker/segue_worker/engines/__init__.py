@@ -5,7 +5,7 @@
 - `echo` runs no model. It repeats the prompt at a configured speed, for demos and tests.
 - `paged` is shared by `native` and `echo`: admission and prefix caching on `segue_worker.paging`, and the scheduler.
 - `vllm` runs vLLM in a child process.
-- `remote` sends requests to a running `vllm serve`, and stores no KV cache.
+- `remote` sends requests to a running vLLM or SGLang server, and stores no KV cache.
 - `vllm_sampling` has the sampling parameters that `vllm` and `remote` pass to vLLM.
 - `costs` turns measured step times into the predictions that routers use.
 - `warm_up` chooses the dummy requests that give an engine its first step times.

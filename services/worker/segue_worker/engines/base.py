@@ -53,8 +53,7 @@ A submitted assignment is a job. The engine reports on it through the sink that 
 Checkpoints
 -----------
 
-A `CheckpointRange` names one chunk or tail of a sequence by its hash and token positions. It does not keep the pages
-from being evicted. A range goes through three steps:
+A `CheckpointRange` goes through three steps, during which its pages can still be evicted:
 
 1. The engine announces it, in a `RangeCompleted` event or in the result of `release` or `backfill`.
 2. The checkpointer calls `capture`, which copies it into objects in the RAM tier.

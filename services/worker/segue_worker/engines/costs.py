@@ -1,7 +1,6 @@
 """Learn prefill and decode costs from measured step times, and predict how long a new request would wait.
 
-An engine passes each step's duration to `StepCosts.record`. The worker's heartbeats carry the resulting tables and the
-predicted wait to the routers, which choose workers by them. The first samples come from dummy requests (`warm_up.py`).
+Heartbeats carry the results to the routers. The first samples come from dummy requests (`warm_up.py`).
 
 A prompt token costs more in a long context, so prefill is measured separately for each context bin. A step belongs to
 the bin that is the next power of two from the position at which it ends:

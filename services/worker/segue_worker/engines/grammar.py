@@ -17,8 +17,7 @@ Three methods move a grammar past tokens, which llguidance calls consuming them:
     masks_after       the caller      one or more masks, at once   vLLM's async scheduling and speculative decoding
     consume_allowed   the pool        how many tokens are valid    checking tokens that a remote server has sampled
 
-llguidance's `LLMatcher` is the parser state. It `is_accepting` where the output so far is complete and may end. A mask
-then also allows the request's stop tokens.
+Where the output so far is complete and may end, a mask also allows the request's stop tokens.
 """
 
 from __future__ import annotations

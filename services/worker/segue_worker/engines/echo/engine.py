@@ -1,18 +1,8 @@
 """The echo engine: real scheduling and paging, with a sleep in place of the forward pass.
 
-Demos, tests and benchmarks use it to run a cluster without a model. `PagedEngine` supplies admission and the prefix
-cache, and `model.py` the output tokens. This file adds the step loop, `_run`, which runs on the worker's event loop.
-
-Each iteration ends the cancelled jobs and lets `schedule` plan a `Batch`. The batch names the lanes that waiting jobs
-take (`newly_filled`), the lanes that compute one token (`decodes`), and the prompt tokens of the others (`prefills`).
-The loop then sleeps for the step's duration, and advances those lanes.
-
-A job reports its progress to the page pool through `job.pages`, exactly as a real engine would:
-
-    begin()         returns the position at which prefill starts, after the cached prefix
-    prepare(end)    maps pages up to `end`, before a step
-    computed(end)   lets other requests share those pages, after the step
-    max_end         is the end of the reservation; a job that reaches it waits until the worker extends it
+`PagedEngine` supplies admission and the prefix cache, and `model.py` the output tokens. This file adds the step loop,
+`_run`, which runs on the worker's event loop. Each iteration ends the cancelled jobs, plans a batch, sleeps for the
+step's duration, and reports the jobs' progress to the page pool exactly as a real engine would.
 """
 
 from __future__ import annotations

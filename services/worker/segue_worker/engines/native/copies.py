@@ -1,8 +1,7 @@
 """Copy KV cache between the device's pages and stored objects in host memory, beside the step loop.
 
-`NativeEngine` calls `PageCopier.capture` for checkpoints and `PageCopier.load` for restores. A stored object holds one
-layer group's tokens contiguously, whereas the KV cache has them scattered over pages. Both have the same tensors, a key
-and a value tensor for each layer, so one indexed copy moves them all. With pages 7 and 2:
+A stored object holds one layer group's tokens contiguously, whereas the KV cache has them scattered over pages. Both
+have the same tensors, a key and a value tensor for each layer, so one indexed copy moves them all. With pages 7 and 2:
 
     page id                                          0   1   2   3   4   5   6   7   8
     KV cache   [tensors, pages, page_size, ...]    | . | . | B | . | . | . | . | A | . |
@@ -19,8 +18,6 @@ the same cores run ten times slower.
 On CUDA the bytes move by DMA between the object, whose memory is pinned (page-locked), and a scratch buffer on the GPU.
 A kernel gathers the pages into that buffer or scatters them from it. Each direction has its own buffer and low-priority
 stream.
-
-`_CpuBackend` and `CudaBackend` implement these two cases. A capture calls their `gather`, and a load their `scatter`.
 """
 
 from __future__ import annotations

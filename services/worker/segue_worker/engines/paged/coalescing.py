@@ -1,7 +1,6 @@
 """Prefill coalescing: compute a prefix once when several concurrent requests share it.
 
-`PagedEngine` passes every submitted job through here on its way to the step loop. Suppose that three requests with the
-same new system prompt arrive together:
+Suppose that three requests with the same new system prompt arrive together:
 
     A   | system prompt | question A |      The leader. It starts at once.
     B     (waits)       | question B |      The followers. They start from the cached pages when A has computed
@@ -14,8 +13,7 @@ ends early, the first follower becomes the new leader. Whether a request can be 
 - Restoring the prefix: yes, but storage may be slow. Its followers wait at most as long as a prefill would take.
 - Waiting in the worker's queue for a lane: no. Its followers could fill every lane, and it would never start.
 
-The page pool finds the leaders. `PagePool.follow_leader` returns a `PendingPrefix`: the `hash` and the length (`end`)
-of the longest prefix of a job that an earlier request is about to compute or restore. It returns None if there is none.
+`PagePool.follow_leader` finds the leaders.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The base class of the native and echo engines: the interface of `engines/base.py`, implemented on a page pool.
 
-The worker speaks in tokens and token ranges. `PagePool` (in `segue_worker.paging`) allocates page ids and keeps the
-prefix cache, but holds no tensors. A subclass has the tensors and the step loop. This class connects the three:
+`PagePool` allocates page ids and keeps the prefix cache, but holds no tensors. A subclass has the tensors and the step
+loop. This class connects the worker to both:
 
     reserve   ->  the pool sets pages aside
     load      ->  the subclass copies stored chunks into those pages
@@ -17,9 +17,6 @@ An assignment is in one of these states between `reserve` and `release`:
     reserved     it has its pages, and waits for the worker to call `submit`    `_unsubmitted`
     follower     it is submitted, and waits for another request's prefix        `_coalescer`
     enqueued     the step loop has it, until `JobEnded`                         the subclass
-
-A follower shares a prefix that an earlier request, its leader, is about to compute or restore. It waits for the leader,
-so that the prefix is computed only once.
 
 Everything runs on the event loop, except `capture` and `_emit`.
 """

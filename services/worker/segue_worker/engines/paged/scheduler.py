@@ -1,7 +1,6 @@
 """The continuous batching policy: which jobs run in the next step, and with how many tokens.
 
-The step loops of the native and echo engines call `schedule` before each step. A lane is a place in the batch, which a
-job keeps until it ends. The rules are:
+The native and echo engines follow these rules:
 
 1. Every decoding job gets one token.
 2. Prefilling jobs use the rest of the token budget in order of admission, which the worker has already made fair. A

@@ -1,9 +1,8 @@
 """Generate one job's tokens on a stock server, with as many HTTP requests as it takes.
 
-`RemoteEngine` runs `Answer.generate` in a task for each job. An answer that was never interrupted takes one request,
-with the server's own grammar and penalties. But the server cannot start either in the middle of an answer. A resumed
-answer is therefore requested without its grammar, and the worker checks each token against the grammar's mask (the set
-of allowed next tokens, see `engines/grammar.py`) before it emits the token:
+An answer that was never interrupted takes one request, with the server's own grammar and penalties. But the server
+cannot start either in the middle of an answer. A resumed answer is therefore requested without its grammar, and the
+worker checks each token against the grammar's mask before it emits the token:
 
     earlier output   {"name": "Ad
     request 1        a Lovelace", "born     The schema has no such key. The token `born` is dropped, ending the request.
@@ -13,16 +12,7 @@ of allowed next tokens, see `engines/grammar.py`) before it emits the token:
 If the most likely token is allowed, it is also the most likely allowed token. So a greedy answer is the same as under
 the server's grammar, and so is a sampled answer whose random numbers depend only on the position.
 
-The presence and frequency penalties of earlier output are sent as a logit bias, and the server's own presence penalty
-is turned off (`penalties.py`). A token that first appears in the current request thus lacks its presence penalty. That
-matters only if it is drawn a second time, so the worker checks for such a repeat, and then starts a new request too.
-
-In this file, a request is always an HTTP request, and a `GenerationRequest` is called a job. A job is `resumed` if its
-tokens end with earlier output. The startup probes have found the server's `Capabilities`:
-
-    follows_grammars    It enforces a grammar from the first token.
-    draws_by_position   With a seed, a token's random numbers depend only on its position, even in another request.
-    takes_logit_bias    It accepts a logit bias.
+A token that is drawn again without its presence penalty also starts a new request (`penalties.py`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Translate a job into the body of a `/v1/completions` request, and the stream's events into tokens. No I/O.
 
-`answer.py` and the startup probes use these functions to talk to a server, in vLLM's format. Every sampling
-parameter is sent, and the server's EOS is ignored, because the ingress has already applied the model's defaults.
+Bodies and events are in vLLM's format. Every sampling parameter is sent, and the server's EOS is ignored, because the
+ingress has already applied the model's defaults.
 
 A resumed job's earlier output can only be sent as part of the prompt. The features that depend on it fare as follows:
 
@@ -10,10 +10,6 @@ A resumed job's earlier output can only be sent as part of the prompt. The featu
     presence and frequency penalty    The server would forget the earlier output. `penalties.py` sends it as a bias.
     grammar                           The server would start it anew, so it is left out. `answer.py` checks each token,
                                       and uses the `restrict_*` functions here to replace a forbidden token.
-
-In this file, a request is an HTTP request, and a `GenerationRequest` is called a job. Its `tokens` are the prompt,
-followed from index `output_start` on by the earlier output if it is `resumed`. It `scores_prompt` if it must report the
-prompt's logprobs.
 
 A stream has events like these, of which only the fields that are read are shown:
 

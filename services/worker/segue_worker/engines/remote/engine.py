@@ -1,23 +1,17 @@
 """The remote engine: the interface of `engines/base.py`, implemented by HTTP requests to a vLLM or SGLang server.
 
-Everything runs on the worker's event loop. A `Job` (ranks.py) records one assignment:
+Everything runs on the worker's event loop. An assignment goes through these steps:
 
     reserve    hashes the prompt's chunks, and guesses from `RecentPrefixes` how much of it the server has cached
     submit     lets `Ranks` choose a data-parallel rank, and starts a task in which an `Answer` streams the tokens
     (tokens)   become engine events, and their timing feeds the cost estimates that routers use
     release    adds the answer's chunks to `RecentPrefixes`, so that the conversation's next turn is routed here
 
-A job's `rank`, `answer` and `task` are None until `submit`. It is then in `rank.jobs` until its task ends, and also in
-`rank.prefilling` until its first token.
-
-A purge cannot delete anything in the server. Instead the engine appends a new random suffix to the tenant's cache salt,
-so that later requests match none of its old prefixes. A job keeps the `salt_suffix` that it got in `reserve`.
-
 The engine cannot see the server's KV cache, so it accepts every reservation, and the worker's `lanes` and
 `max_requests` are the only limits. The server queues or preempts whatever does not fit.
 
-`HealthMonitor` stops the worker if the server is down, and its streams then continue on other workers. The restarted
-worker waits for the server and probes it again, because it may come back with another model or version.
+If the server is down, the worker stops (`health.py`). The restarted worker waits for the server and probes it again,
+because it may come back with another model or version.
 
 The server does not report when it starts a prefill. So `JobStarted` is emitted when it accepts the request, and a crash
 report names every accepted job that has no token yet.
@@ -280,7 +274,10 @@ class RemoteEngine:
         return ()
 
     def purge(self, owner: str) -> Collection[AssignmentId]:
-        """Change the tenant's cache salt, so that this worker can no longer reach its KV cache in the server."""
+        """Change the tenant's cache salt, so that this worker can no longer reach its KV cache in the server.
+
+        Nothing can be deleted there. A job keeps the `salt_suffix` that it got in `reserve`.
+        """
         self._salt_suffixes[owner] = secrets.token_hex(8)
         self._prefixes.purge(owner)
         return [job.assignment for job in self._jobs.values() if job.owner == owner]

@@ -1,8 +1,8 @@
 """Connect to the server that the worker's settings name, and build the remote engine around it.
 
-The worker's `server.py` calls `load_remote_engine` once at startup. It takes four steps:
+`load_remote_engine` takes four steps:
 
-1. Find the model on the server. A `ServedModel` has its `name` there, and the hub id or path of its files as `root`.
+1. Find the model on the server.
 2. Fetch the model's tokenizer and configuration, but not its weights.
 3. Probe the server's `Capabilities` with test requests.
 4. Derive the fingerprints of the model and its LoRA adapters, and the engine's limits.

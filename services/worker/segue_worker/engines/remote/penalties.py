@@ -1,8 +1,7 @@
 """Carry the presence and frequency penalties of a resumed answer over to a new request, as a logit bias. No I/O.
 
-`answer.py` uses this for the remote engine. A server penalizes only the tokens that the current request has
-generated, and sees the earlier output as part of the prompt. A request that continues the output `7 7 9` therefore
-gets the penalties of those tokens as a bias:
+A server penalizes only the tokens that the current request has generated, and sees the earlier output as part of the
+prompt. A request that continues the output `7 7 9` therefore gets the penalties of those tokens as a bias:
 
     >>> from segue.token_ids import TokenIds
     >>> sampling = Sampling(presence_penalty=0.5, frequency_penalty=0.25)

@@ -1,15 +1,11 @@
 """Remember which prefixes a remote server has probably cached, so that a conversation returns to the same rank.
 
-`RemoteEngine` adds a job's chunks once the server has computed them. The server reports no evictions, so this module
-imitates them: for each data-parallel rank, it keeps an LRU list of chunk hashes that is as large as that rank's cache.
-
-`Ranks` uses the lists to choose a rank. They are only a hint: admission ignores them, and a response's cached tokens
-come from the server.
+The server reports no evictions, so this module imitates them: for each data-parallel rank, it keeps an LRU list of
+chunk hashes that is as large as that rank's cache. The lists are only a hint: admission ignores them, and a response's
+cached tokens come from the server.
 
 Routers get the union of the lists in heartbeats, through `advertised`, which holds at most `MAX_CHUNKS`. If the lists
 together could hold three times as many, for example, only the chunks 0, 3, 6 and so on of each sequence are advertised.
-
-A chunk is a `Node` here, which has the chunk's `hash` and the position of its `end`.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Each rank has a scheduler and a KV cache of its own, but all ranks die with thei
 worker, which has the lanes and the prefixes of all ranks, and that worker chooses the rank. A server without data
 parallelism has one rank.
 
-When `RemoteEngine` submits a job, `Ranks.choose` takes the rank with the lowest cost, in milliseconds:
+`Ranks.choose` takes the rank with the lowest cost, in milliseconds:
 
     the wait for the rank's earlier prompts and for a lane
     + 4    * the time to prefill the part of the prompt that the rank has not cached

@@ -1,8 +1,7 @@
-"""The worker's connection to the host, the child process that runs vLLM, once that has loaded the model.
+"""The worker's connection to a host that has loaded its model.
 
-`VllmEngine` sends its commands through here, and receives the host's updates (see `host.protocol`). The connection
-fails if the host exits or its copies keep failing. A host that hangs is left to the worker's watchdog, which times the
-`pending_calls`.
+The connection fails if the host exits or its copies keep failing. A host that hangs is left to the worker's watchdog,
+which times the `pending_calls`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Ask vLLM to load KV cache from stored objects, and to capture it into them.
 
-`VllmEngine` calls this in the worker. The objects lie in the RAM tier, which the worker shares with vLLM's ranks (its
-processes for each GPU), so the worker touches no byte of KV cache here. It only sends the keys of the pages, and their
-offsets in that memory, to the host, the child process that runs vLLM's scheduler.
+The objects lie in the RAM tier, which the worker shares with the ranks, so the worker touches no byte of KV cache here.
+It only sends the host the keys of the pages, and their offsets in that memory.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The engine interface implemented on vLLM. This runs in the worker, and vLLM runs in a child process, the host.
+"""The engine interface implemented on vLLM. This runs in the worker.
 
 The worker decides admission from two local models of vLLM's state, so an offer never waits for a step: `BlockLedger`
 counts the reserved blocks, and `PrefixTree` mirrors the prefix cache. Each admitted request is a `Job`:
@@ -14,23 +14,7 @@ counts the reserved blocks, and `PrefixTree` mirrors the prefix cache. Each admi
 A reservation pins the cached prefix in vLLM's prefix cache, and a restore adds pages to that cache. The job then starts
 like any request with a cache hit. A restore that fails therefore costs only the prefill that it would have saved.
 
-Between `submit` and QUEUED, a job may wait in two more stages: AWAITING_RESTORE while another job restores the same
-prefix, and FETCHING while its images are read. `job.advance` enters a stage, and cancels the timer or the task of such
-a wait. A job is `active` until it is RELEASING. These of its fields count tokens:
-
-    computed          the tokens whose KV cache is on the device
-    start             where its prefill began, or until then the best estimate of that position
-    reusable_tokens   the longest cache hit that it could use, which never includes its last input token
-    shared_tokens     the prefix that earlier requests have computed too, on any worker, such as a system prompt
-    output_tokens     the new tokens that its reservation covers
-
-The host knows pages by key, a hash of all tokens up to the page's end. To continue from a position, a job needs all
-earlier pages of a full-attention layer group, but only the last window of any other group. `layout.needed` returns
-these positions, as one `GroupRange` for each group.
-
-`PrefixTree.extend` adds a job's new pages to the tree, and counts them in `job.indexed_pages`. It returns the chunks
-that need a checkpoint, and `announce_end` does that for a job's tail or its last window. The worker then calls
-`capture` to copy each into the RAM tier.
+Between `submit` and QUEUED, a job may also wait for another job's restore or for its images (`JobStage`).
 """
 
 from __future__ import annotations

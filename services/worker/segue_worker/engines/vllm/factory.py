@@ -1,6 +1,5 @@
 """Start vLLM from the worker's settings, and build the engine around it.
 
-The worker calls `load_vllm_engine` once, at startup. vLLM runs in a child process, the host, under its own interpreter.
 If the weights have yet to be downloaded, the host first checks the configuration, so that a wrong flag fails early.
 """
 

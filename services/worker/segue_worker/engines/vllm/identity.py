@@ -1,7 +1,6 @@
 """Compute the fingerprint of a model that vLLM serves.
 
-The worker does this once at startup. It hashes the model's files itself, and vLLM's process reports the rest as a
-`ModelDescription`: the effective config, the layout of the KV cache and the numerics.
+The worker hashes the model's files itself, and the host reports the rest as a `ModelDescription`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Fetch a request's images from the bucket, in the worker. No image is written to a file.
 
-`VllmEngine` calls this before it submits a job (an admitted request), and passes each image on to vLLM's process as it
-arrives. That process keeps the files in memory until the job's prefill is over, so a budget limits their total size:
+Each image is passed on to the host as it arrives. The host keeps the files in memory until the job's prefill is over,
+so a budget limits their total size:
 
 1. The job reads the sizes of its images.
 2. It takes all its bytes from the budget at once. Jobs that each held a part could block each other for ever.

@@ -1,10 +1,4 @@
-"""The worker's state of one request on the vLLM engine, between its reservation and its release.
-
-`VllmEngine` creates and updates these jobs. The host is the child process that runs vLLM, and knows a job by its id.
-
-Some models have sliding windows or recurrent state beside full attention. Such a window is large, and helps only a
-request that continues exactly at its end, so a job stores windows only at a few positions (`stores_window_at`).
-"""
+"""The worker's state of one request on the vLLM engine, between its reservation and its release."""
 
 from __future__ import annotations
 
@@ -68,7 +62,7 @@ class Job:
         output_tokens: The new tokens that are reserved.
         computed: Tokens whose KV cache is on the device.
         start: Where prefill began, or is expected to begin after a restore or after an earlier job's prefill.
-        indexed_pages: How many of its pages were added to the `PrefixTree`.
+        indexed_pages: How many of its pages were added to the `PrefixTree`, which writes no other field.
         early_window_chunks: Its number of full chunks when it last stored a window early, to forestall an eviction.
         loaded: Indices of the restored pages, by layer group name.
         loading: The number of pages whose loads are under way, by layer group name.
@@ -157,7 +151,10 @@ class Job:
         return WindowPositions(shared_prefix=shared // size * size, last_chunk=reusable // size * size)
 
     def stores_window_at(self, end: int) -> bool:
-        """Return whether to store the windows at this end of a chunk, even though the job goes on."""
+        """Return whether to store the windows at this end of a chunk, even though the job goes on.
+
+        `host.retention` explains the choice of positions.
+        """
         if not self.window_interval:
             return False
         positions = self.window_positions()

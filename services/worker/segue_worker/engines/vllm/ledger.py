@@ -1,9 +1,7 @@
-"""Count the blocks that admitted requests (jobs) can occupy, so that vLLM never has to preempt one. It does no I/O.
+"""Count the blocks that jobs can occupy, so that vLLM never has to preempt one. This module does no I/O.
 
-vLLM starts a request when its prompt fits, and preempts it if the output does not. So `VllmEngine`, in the worker,
-reserves blocks here for a job's input and next output tokens, and vLLM runs the job only that far until the
-reservation grows. The ledger counts in vLLM's blocks. A page is often one block, but takes several if vLLM splits its
-layer group into several KV cache groups, or uses shorter blocks. A page's key is a hash of all tokens up to its end.
+vLLM starts a request when its prompt fits, and preempts it if the output does not. So the worker reserves blocks here
+for a job's input and next output tokens, and vLLM runs the job only that far until the reservation grows.
 
 Take a model with only full attention, pages of 16 tokens that take one block each, and a pool of 10 blocks:
 
@@ -44,10 +42,9 @@ Two kinds of page count for each job, even if the jobs have the same tokens:
 - A page that the job has yet to compute or restore, because vLLM can end up with two copies of it.
 - Sliding windows and recurrent state, which move on with their job, and so take a bounded number of blocks.
 
-A job's count has two parts, which `GroupUsage.peak` computes for each cache group. Its own blocks are the most that it
-holds between steps. Its transient blocks are those beyond a sliding window that it holds only during a prefill step.
-Steps have a limited size, so one common headroom covers the transient blocks of all jobs. If a step can take at most 8
-of them, three prefills with 5 own and 6 transient blocks each need 3 * 5 + min(3 * 6, 8) = 23 blocks. In all:
+A job has its own blocks and transient blocks, as `host.block_usage` explains, and one headroom covers the transient
+blocks of all jobs. If a step can take at most 8 of them, three prefills with 5 own and 6 transient blocks each need
+3 * 5 + min(3 * 6, 8) = 23 blocks. In all:
 
     available = the pool
                 - the cached full-attention pages that jobs use, each counted once
@@ -57,9 +54,9 @@ of them, three prefills with 5 own and 6 transient blocks each need 3 * 5 + min(
 For each job, the engine calls `reserve`, `reserve_restored` before each load from storage, `start`, then `advance`,
 `mark_cached` and `grow` as the job runs, and finally `release`.
 
-Until vLLM starts a job, the worker has its cached and restored pages pinned, which protects them from eviction. But
-vLLM may evict a cached page just before the request to pin it arrives. The ledger then counts too little until that job
-starts. `host.internals.budget` covers this case, by delaying any start or growth that does not fit.
+A job's cached and restored pages are pinned until it starts. But vLLM may evict a cached page just before the request
+to pin it arrives. The ledger then counts too little until that job starts. `host.internals.budget` covers this case, by
+delaying any start or growth that does not fit.
 """
 
 from __future__ import annotations

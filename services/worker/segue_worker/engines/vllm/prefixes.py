@@ -1,16 +1,15 @@
 """A mirror of vLLM's prefix cache, for admission, heartbeats and checkpoints. This module does no I/O.
 
-`VllmEngine` keeps it in the worker. vLLM's process (the host) reports single pages as cached or evicted, by their keys.
-Routers and storage instead name whole prefixes, by chunk hash. A tree of the pages that jobs (admitted requests) have
-computed or restored connects the two. With two pages to a chunk, and two prompts that differ after the first chunk:
+The host reports single pages as cached or evicted, by their keys. Routers and storage instead name whole prefixes, by
+chunk hash. A tree of the pages that jobs have computed or restored connects the two. With two pages to a chunk, and two
+prompts that differ after the first chunk:
 
     page 0 ── page 1 ──┬── page 2 ── page 3     The last page of each chunk has the chunk's hash.
               chunk A  │             chunk B
                        └── page 2'              A page inside a chunk gets a hash if a tail ends with it.
 
-A page's key is a hash of all tokens up to its end, and is the same in every layer group. A page here can take several
-of vLLM's blocks. vLLM can reuse a prefix if the full-attention groups have all of its pages, and each sliding-window
-group has the pages of its last window. Recurrent state is a window of one token, and thus takes one page.
+vLLM can reuse a prefix if the full-attention groups have all of its pages, and every other layer group has the pages of
+its last window.
 
 The tree has two outputs:
 
@@ -18,22 +17,12 @@ The tree has two outputs:
   chunk, and at a few likely ends of a shared prefix inside chunks, such as the prompt's end (`page_boundaries`).
 - To announce a chunk or tail is to return a `CheckpointRange` for it, which the checkpointer then stores.
 
-Each chunk is announced once for its full attention. A model that also has windows stores them only at some boundaries,
-such as the prompt's last chunk and the end of the answer, and their layer groups are therefore called sparse. At such a
-boundary, the chunks that the window spans are announced `with_window`, unless an earlier boundary has covered them.
-With a window of two chunks, and a boundary at the end of chunk C:
+Each chunk is announced once for its full attention. Sparse layer groups are stored only at some boundaries
+(`Job.stores_window_at`). There, the chunks that the window spans are announced `with_window`, unless an earlier
+boundary has covered them. With a window of two chunks, and a boundary at the end of chunk C:
 
     the job completes   A   B   C                                D
     announced           A   B   B with_window, C with_window     D
-
-The tree reads these parts of a `Job`, and writes only `indexed_pages`:
-
-    keys                  the key of each of its full pages
-    start                 the position at which its prefill began
-    computed              the tokens whose KV cache is on the device
-    indexed_pages         how many of its pages `extend` has added to the tree
-    purged                whether its tenant was purged, so that nothing more may be added
-    stores_window_at(n)   whether position n is a boundary at which it stores windows
 
 Evicting a full-attention page removes its whole subtree, so the tree is no larger than the cache. If a model has only
 sliding windows, a page stays until neither it nor a descendant is cached.

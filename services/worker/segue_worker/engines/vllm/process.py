@@ -1,15 +1,7 @@
-"""Start and stop the host, the child process that runs vLLM. This runs in the worker.
+"""Start and stop the host. This runs in the worker, and `host.process` describes the other side.
 
-`factory` starts the host and waits until it has loaded the model. `HostConnection` then uses `write` and `receive` for
-the messages of `host.protocol`. The host's logs go to the worker's standard error. The processes are:
-
-    worker
-    └── host          runs vLLM's scheduler, and leads a process group of its own
-        ├── ranks     run the model, one for each GPU, in the host's process group
-        └── cleanup   kills that group when the worker shuts the socket down or dies, or when the host exits
-
-The worker and the ranks also share memory. It is the worker's RAM tier, to and from which the ranks copy KV cache. The
-host inherits it as an empty file, and `share_memory` sets its size once the model is loaded.
+The host's logs go to the worker's standard error. The host inherits the worker's RAM tier as an empty file, and
+`share_memory` sets its size once the model is loaded.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Translate a `vllm serve` command that an operator has pasted into the setting `vllm_args`.
 
-The worker calls this at startup. The ingress does the work of vLLM's HTTP server, so that server's flags become worker
-settings or are ignored. The engine's flags stay in `vllm_args`, for vLLM's own parser. For example:
+The ingress does the work of vLLM's HTTP server, so that server's flags become worker settings or are ignored. The
+engine's flags stay in `vllm_args`, for vLLM's own parser. For example:
 
     vllm serve Qwen/Qwen3-8B       sets the worker's `model`
     --tool-call-parser hermes      sets the worker's `tool_call_parser`

@@ -1,9 +1,4 @@
-"""Feed vLLM's steps and queue into the cost model that all engines use. This module does no I/O.
-
-`VllmEngine` calls it in the worker: after each step that vLLM reports, and whenever a router needs the queue time to
-predict a TTFT. A job is an admitted request. It is `active` until it has ended, and has `computed` tokens in the KV
-cache. A waiting job is expected to prefill from its `start`, the end of the prefix that it will reuse.
-"""
+"""Feed vLLM's steps and queue into the cost model that all engines use. This module does no I/O."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ The model calls `paged_attention` in every layer, after the projections and RoPE
 argument `segue_step`. transformers builds neither a mask nor a cache for a custom implementation.
 
 There is no custom kernel. The function gathers each sequence's pages into a dense tensor, and calls PyTorch's scaled
-dot-product attention. `step.py` has worked out which pages to gather, and the masks.
+dot-product attention.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The KV cache tensors on the device.
 
-Each layer has a key tensor (after RoPE) and a value tensor of shape `[pages, page_size, kv_heads, head_dim]`. Layers
-with the same window and shape form a layer group and use the same page ids. `segue_worker.paging` allocates those ids.
+Each layer has a key tensor (after RoPE) and a value tensor of shape `[pages, page_size, kv_heads, head_dim]`. The
+layers of a layer group use the same page ids.
 
 A group's tensors are slices of one allocation, in the order of a stored object, so that one indexed copy moves a whole
 chunk. They start as zeros, because a NaN in an unused slot would pass through the attention mask.

@@ -1,17 +1,15 @@
 """Build the attention metadata of one forward pass: positions, KV cache slots, pages to gather, and masks.
 
-The step loop calls `build_step` before each forward pass, and `backend.py` reads the result in every layer. As in vLLM,
-the T tokens of a step are packed into one flat sequence. Decodes come first, followed by the scheduled part of each
-prompt. With two decoding lanes, and a prompt of which 32 tokens are already computed:
+As in vLLM, the T tokens of a step are packed into one flat sequence. Decodes come first, followed by the scheduled part
+of each prompt. With two decoding lanes, and a prompt of which 32 tokens are already computed:
 
     index in the step   0      1      2    3    4    5
     lane                3      0      1    1    1    1
     position            900    870    32   33   34   35
     attention calls     | decodes  |  |  one prefill  |
 
-Each call is an `AttentionBatch`. It gathers its sequences' pages and masks the slots that a query must not see. The
-metadata is built once per layer group and used by all its layers. A sliding-window group gathers only the pages in its
-window, so earlier page table entries may be invalid.
+The metadata is built once per layer group and used by all its layers. A sliding-window group gathers only the pages in
+its window, so earlier page table entries may be invalid.
 """
 
 from __future__ import annotations

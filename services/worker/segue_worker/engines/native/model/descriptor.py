@@ -1,15 +1,8 @@
 """Extract a stable description of a model's architecture from its transformers config.
 
-`load.py` calls `describe` at startup. The description is part of the fingerprint under which KV cache is stored.
-Hashing the config itself would invalidate that cache whenever a transformers release adds a field. Any feature that
-affects the model's results must therefore be either a field of `Descriptor` or refused in `families.py`.
-
-A `Family` (families.py) says how transformers reads the config of one architecture:
-
-    windowed_layers      The layers that `sliding_window` applies to: "none", "all", or those marked in "layer_types".
-    extra_fields         Further config fields that affect the results.
-    legacy_fingerprint   The family is exempt from two rules, which would change its existing fingerprints: that one
-                         layer keeps all tokens (`Descriptor.layout`), and that an implicit RoPE factor is written out.
+The description is part of the fingerprint. Hashing the config itself would invalidate the stored KV cache whenever a
+transformers release adds a field. Any feature that affects the model's results must therefore be either a field of
+`Descriptor` or refused in `families.py`.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 transformers supplies each family's layers, but attention is Segue's own. A feature that lives in the attention function
 or its mask would be ignored silently, so a family is listed only after comparison with transformers (docs/models.md).
-At startup, `descriptor.describe` looks up the model's family here and runs the checks on its config.
 """
 
 from __future__ import annotations

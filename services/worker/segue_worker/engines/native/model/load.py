@@ -1,13 +1,7 @@
 """Load a model folder onto a device, using transformers' modules with Segue's paged attention.
 
-The engine's factory calls `load` once at startup. The step loop then calls `LoadedModel.hidden` for all tokens of a
-step, and `LoadedModel.logits` for only the tokens that it samples from.
-
-Loading also derives the model's fingerprint, from the weights, the architecture (`Descriptor`) and the choices that
-affect rounding (`NumericVariant`), such as the device type and the dtype.
-
-The `quantization` setting says how the linear layers keep their weights: "none" in the compute dtype, "float16" (only
-on an x86-64 CPU), or "auto" for float16 where that is possible and loses nothing.
+Loading also derives the model's fingerprint, from the weights, the architecture and the choices that affect rounding,
+such as the device type and the dtype.
 """
 
 from __future__ import annotations

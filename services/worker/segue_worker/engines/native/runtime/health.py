@@ -1,8 +1,7 @@
 """Distinguish a broken device from a bad request after a job has failed.
 
-The native engine's step loop calls `check_device`. Counting failures instead would not work: a client that repeats one
-bad request would stop every idle worker. So the check runs a fixed prompt on scratch pages, which involves nothing that
-a request controls.
+Counting failures would not work: a client that repeats one bad request would stop every idle worker. So the check runs
+a fixed prompt on scratch pages, which involves nothing that a request controls.
 """
 
 from __future__ import annotations

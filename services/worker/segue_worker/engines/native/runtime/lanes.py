@@ -1,14 +1,12 @@
 """The state of one running job in the native engine: its tokens, its progress, its sampler and its grammar.
 
-`DeviceLoop` (loop.py) creates a `Lane` when a job gets a place in the batch, and keeps it until the job ends. In each
-step it calls `next_span` for the tokens to compute, and `sample` once the lane has reached its last token:
+In each step, the loop calls `next_span` for the tokens to compute, and `sample` once the lane has reached its last
+token:
 
     tokens   | cached prefix | computed by this job | pending |
              0               start                  computed  len(tokens)
 
-A lane sits out a step for two reasons. Its reservation may be used up: `job.pages.max_end` is the position up to which
-it may compute, until the worker extends it. Or its grammar's mask may be late: `grammar.mask` is a future for the
-allowed next tokens, which another thread starts to compute at each `grammar.advance`.
+A job keeps its lane but sits out steps while its reservation is used up, or its grammar's mask is late (`ready`).
 """
 
 from __future__ import annotations

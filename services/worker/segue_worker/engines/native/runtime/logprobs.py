@@ -1,8 +1,4 @@
-"""Log probabilities of output and prompt tokens under the raw logits, before penalties, bias and masks.
-
-A running job's `Lane` calls `token_logprobs` for each sampled token, and has a `PromptScorer` during its prefill, if
-the request asks for them.
-"""
+"""Log probabilities of output and prompt tokens under the raw logits, before penalties, bias and masks."""
 
 from __future__ import annotations
 

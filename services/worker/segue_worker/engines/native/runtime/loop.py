@@ -3,29 +3,16 @@
 `NativeEngine` submits and cancels jobs from the event loop. Each iteration of `DeviceLoop._run` then does this:
 
     end the cancelled jobs
-    move waiting jobs into free lanes     A `Lane` (lanes.py) holds a running job's tokens, sampler and grammar.
+    move waiting jobs into free lanes
     run one step:
-        choose the batch                  `schedule` (paged/scheduler.py) gives each lane a number of tokens.
-        map pages for those tokens        Each job has its page tables in `job.pages` (paged/job.py).
-        run the forward pass              A `TokenSpan` (attention/step.py) is one lane's tokens in the step.
+        choose the batch among the lanes that are `ready`
+        map pages for its tokens
+        run the forward pass
         sample
     pass the events to the sink
 
-Every job ends with exactly one `JobEnded`, after which the loop no longer touches its pages.
-
-A `Lane` tracks how far its job has come. During decode, `pending` is the one token that was sampled last:
-
-    lane.tokens   | cached prefix | computed by this job | pending |
-                  0               lane.start             lane.computed
-
-A job keeps its lane but sits out a step, so that it is not `lane.ready`, in two cases:
-
-- It has reached `job.pages.max_end`, the end of its reservation, and `lane.has_capacity` is False. The worker extends
-  the reservation and calls `wake`.
-- It has a grammar, and another thread is still computing the mask of its allowed next tokens.
-
-The page pool owns the page tables. The loop calls `job.pages.begin` once, `prepare` before each step to assign pages to
-its tokens, and `computed` after the step to let other requests share them.
+A job that has used up its reservation sits out until the worker extends it and calls `wake`. Every job ends with
+exactly one `JobEnded`, after which the loop no longer touches its pages.
 
 Errors are handled in three stages:
 

@@ -1,6 +1,6 @@
 """Sample a token from logits, reproducibly on any worker.
 
-Each job of the native engine has one `Sampler`. The steps run in a fixed order, and ties go to the lowest token id:
+The steps run in a fixed order, and ties go to the lowest token id:
 
 1. The repetition penalty applies to tokens in the prompt and the output (Keskar et al., "CTRL", 2019).
 2. The frequency and presence penalties apply to tokens in the output, as in OpenAI's API.

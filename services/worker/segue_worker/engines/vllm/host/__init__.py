@@ -1,8 +1,7 @@
 """The host: the child process that runs vLLM for a worker, under vLLM's interpreter and without the worker's packages.
 
 It runs vLLM's engine core directly. The worker takes the place of vLLM's front end (`AsyncLLM`), which would add a
-process and hide the scheduler's steps. vLLM runs the model in one rank for each GPU. With tensor parallelism each rank
-is a process of its own, and otherwise the only rank may be part of the host.
+process and hide the scheduler's steps.
 
     module        runs in          purpose
     protocol      worker, host     The messages between the two. Start with this module.

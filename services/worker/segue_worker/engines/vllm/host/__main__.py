@@ -1,4 +1,4 @@
-"""The entry point of the host, the process that runs vLLM. The worker starts it with `protocol.host_command`.
+"""The host's entry point. The worker starts it with `protocol.host_command`.
 
 Segue is not installed in vLLM's environment, so this file runs as a script and makes Segue's packages importable.
 `multiprocessing` imports it again in each rank's process, which thus gets the packages too.

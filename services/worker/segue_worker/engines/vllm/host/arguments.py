@@ -1,7 +1,6 @@
 """The engine arguments of vLLM that Segue sets or refuses. All others pass through unchanged.
 
-The host, the worker's child process for vLLM, checks the operator's `--vllm-args` against these rules when it builds
-vLLM's config (see `startup`). Arguments are named by their `EngineArgs` fields.
+Arguments are named by their `EngineArgs` fields.
 """
 
 from __future__ import annotations

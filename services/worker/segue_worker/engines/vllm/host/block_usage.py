@@ -1,7 +1,7 @@
-"""Compute the most KV cache blocks that a job (an admitted request) can occupy in vLLM. This module does no I/O.
+"""Compute the most KV cache blocks that a job can occupy in vLLM. This module does no I/O.
 
-Two processes count with these rules: the worker when it admits a request (`ledger`), and the host, which runs vLLM's
-scheduler, when it starts the request (`internals.budget`). The host reads the numbers from vLLM at startup.
+The worker counts with these rules when it admits a job (`ledger`), and the host when it starts the job
+(`internals.budget`). The host reads the numbers from vLLM at startup.
 
 A step is in flight from when it is scheduled until its output is handled. With async scheduling, two can be.
 

@@ -1,8 +1,8 @@
 """The KV connector that vLLM loads in its scheduler and in each rank, and the sockets between the two.
 
-The host is the process with vLLM's scheduler, and a rank is vLLM's worker for one GPU. vLLM's own channel to a rank
-carries one message per step, which would limit a restore to one chunk for every two steps. So the connector's per-step
-hooks copy nothing. Instead each rank has copy threads (`_RankServer`), and a socket of its own to the host (`Ranks`):
+vLLM's own channel to a rank carries one message per step, which would limit a restore to one chunk for every two steps.
+So the connector's per-step hooks copy nothing. Instead each rank has copy threads (`_RankServer`), and a socket of its
+own to the host (`Ranks`):
 
     the host sends    a rank answers
                       its `ModelDescription`, as soon as vLLM has allocated its KV cache

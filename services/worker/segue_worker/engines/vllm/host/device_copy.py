@@ -1,9 +1,8 @@
-"""Move bytes of KV cache between the device and RAM. This runs in each rank, vLLM's worker for one GPU.
+"""Move bytes of KV cache between the device and RAM. Each copy thread of a rank has its own `DeviceCopier`.
 
-Each copy thread of a rank has its own `DeviceCopier`, which `rank.RankCache` calls. That class presents the KV cache as
-a tensor of rows. Each row is an extent, which is a contiguous range of bytes, and a page of KV cache consists of many
-extents all over the cache. In RAM, a stored object is an array `[pages, bytes]`, and each rank has a range of its
-columns. This is a capture on a GPU, of two pages with the extents a, b and c, d:
+The copier sees the KV cache as a tensor with one row for each extent (see `rank`). In RAM, a stored object is an array
+`[pages, bytes]`, and each rank has a range of its columns. This is a capture on a GPU, of two pages with the extents
+a, b and c, d:
 
     KV cache                                device buffer              stored object in RAM
     | a | . | c | b | . | d |  ─ kernel ─▶  | a b c d |  ─ 2-D DMA ─▶  page 0: | other ranks | a b | other ranks |

@@ -1,8 +1,5 @@
 """Decode and preprocess images on one thread, shortly before the steps that encode them.
 
-This runs in the host, the process with vLLM's scheduler. Before each step, `server` passes the `JobImages` of every job
-(request) to the `Preprocessor`, and the scheduler asks them how far each prefill may go.
-
 A preprocessed image takes 2 to 90 MB, however small its file is. So all jobs together hold only a few at a time, and a
 job's prefill waits before an image that is not ready. Each job's images are preprocessed in order, so a job never holds
 later images while an earlier one waits for space. A preprocessed image is called an input, of the vision encoder.

@@ -1,8 +1,5 @@
 """Feed a job's grammar masks to vLLM's scheduler without letting a slow grammar hold up the batch.
 
-This runs in the host, the process with vLLM's scheduler. Each job (request) with a grammar has a `JobMasks`, and the
-hooks in `internals.requests` call it from the scheduler.
-
 vLLM asks for masks in the middle of a step, when it is too late to leave the job out. So a job normally joins a step
 only once another thread has computed its mask. Two kinds of mask cannot be ready by then, and can delay the batch:
 

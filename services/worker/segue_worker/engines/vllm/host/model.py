@@ -1,11 +1,11 @@
 """Decide whether a model's KV cache can be stored, and describe it for the stored format and the fingerprint.
 
-The `...Properties` classes are plain copies of vLLM's objects, so that this module need not import vLLM.
+The `...Properties` classes hold plain values from vLLM's objects, so that this module need not import vLLM.
 
 vLLM allocates blocks in KV cache groups, and Segue stores pages of layer groups. vLLM gives all cache groups the same
 number of layers, so that they can draw on one pool. Segue joins the cache groups that have the same window again.
 Take a model with 2 full-attention and 10 sliding-window layers, on two GPUs. On each GPU, one layer's block of 16
-tokens has 32 KiB:
+tokens takes 32 KiB:
 
     vLLM's cache group   |    0     |    1     |    2     |    3     |    4     |    5     |
     layers               |  2 full  | 2 window | 2 window | 2 window | 2 window | 2 window |

@@ -1,23 +1,17 @@
 """Pin, load and capture pages in vLLM's prefix cache, and track the changes to report. This module does no I/O.
 
-It runs in the host, the process with vLLM's scheduler, where `server` calls it under the scheduler's lock. A job is one
-of the worker's requests. A load copies pages from the worker's RAM tier to the device, and a capture copies them back.
-
-The worker's commands name pages, and vLLM manages blocks. In the simplest model a page is one block. But vLLM may split
-a layer group into several KV cache groups, whose blocks may be shorter than a page. Take pages of 32 tokens, and the
-page whose key (a hash of all tokens up to its end) is K. A block's hash is K followed by the offset of the block's last
-token in the page, written here as K|31:
+The worker's commands name pages, and vLLM manages blocks. A page can take several blocks, whose hashes all begin with
+the page's key (`internals.pool`). Take a page of 32 tokens with the key K:
 
     layer group   vLLM's cache group   tokens per block   the page's blocks, each as a `BlockName`
-    full          0                    32                 (0, K|31)
-    window        1                    16                 (1, K|15), (1, K|31)
-    window        2                    16                 (2, K|15), (2, K|31)
+    full          0                    32                 (0, K + 31)
+    window        1                    16                 (1, K + 15), (1, K + 31)
+    window        2                    16                 (2, K + 15), (2, K + 31)
 
 Commands list page keys by layer group (`PageKeys`), so {"full": [K], "window": [K]} stands for these five blocks.
 
-A window is the pages that a sliding-window or recurrent layer group needs to continue from one position. vLLM caches
-them at every position, so after each step `server` calls `discard` for those that no later request is likely to use.
-A block can be protected in three ways:
+After each step, `server` calls `discard` for the windows that `retention` does not keep. A block can be protected in
+three ways:
 
     state          set by            effect                                             ends
     pinned         `pin`, or a copy  it has a reference, so vLLM cannot reuse it        with `release`, or the copy
@@ -93,7 +87,7 @@ class BlockPool(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A copy for every rank (vLLM's process for each GPU) to make.
+    """A copy for every rank to make.
 
     Attributes:
         to_device: True for a load, and False for a capture.
@@ -116,7 +110,7 @@ class _StartedCopy:
 
 
 class PageCache:
-    """Owns every block reference that is not vLLM's own.
+    """Owns every block reference that is not vLLM's own. Use it under the scheduler's lock.
 
     Args:
         pool: vLLM's blocks.

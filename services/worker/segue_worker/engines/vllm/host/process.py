@@ -1,10 +1,10 @@
-"""The life of the host, the worker's child process for vLLM: what precedes the import of vLLM, and how everything ends.
+"""The life of the host: what precedes the import of vLLM, and how everything ends.
 
-`__main__` calls `main`. vLLM's ranks, its processes for each GPU, outlive a killed parent and ignore signals while they
-start, and a process that is stuck in a driver cannot watch anything itself. So the host first forks a cleanup process:
+vLLM's ranks outlive a killed parent and ignore signals while they start, and a process that is stuck in a driver cannot
+watch anything itself. So the host first forks a cleanup process:
 
     worker
-    └── host              exits on any failure, including the death of a rank or of the cleanup process
+    └── host              leads a process group, and exits on any failure, including the death of a child
         ├── cleanup       kills the host's process group when the worker's socket closes or the host exits
         └── ranks         are in the host's process group
 

@@ -1,4 +1,4 @@
-"""The messages between a worker and its host, the child process that runs vLLM. Both processes import this module.
+"""The messages between a worker and its host. Both processes import this module.
 
 The worker runs `host_command` in a new session, and passes it one end of a socket pair and an empty memfd. Startup is:
 
@@ -22,13 +22,11 @@ After that the worker sends commands, and receives the answers as events inside 
 
 The only other event is `Stepped`, which reports the cost of each of vLLM's steps.
 
-A job is an admitted request, under an id that the worker chooses. A job whose prefix is partly on the device and partly
-in storage takes: Pin, a Load for each stored chunk, Submit, a Grow whenever its reservation grows, and Release.
+The worker chooses each job's id. A job whose prefix is partly on the device and partly in storage takes: Pin, a Load
+for each stored chunk, Submit, a Grow whenever its reservation grows, and Release.
 
-A page is a fixed number of tokens of one layer group, and takes one or more of vLLM's blocks. Both sides name pages by
-`page_keys`, so neither block ids nor a tenant's salt cross the socket. The copies are made by the ranks, vLLM's
-processes for each GPU, which all map the memfd, called the shared memory below. To pin a page is to protect it from
-eviction. Page-locking the shared memory, which CUDA also calls pinning, is unrelated.
+Both sides name pages by `page_keys`, so neither block ids nor a tenant's salt cross the socket. The copies are made by
+the ranks, which all map the memfd, called the shared memory below.
 
 Closing the socket or killing the host ends every vLLM process, and the worker reads end of file when they are gone.
 Messages are pickled, which is safe because only a process and its own child can reach the socket.
@@ -68,7 +66,10 @@ PageKeys = Mapping[str, Sequence[bytes]]
 
 
 def page_keys(parent: bytes, tokens: Sequence[int], page_size: int) -> list[bytes]:
-    """Return the key of each full page in `tokens`. `parent` is the key of the page before them, or `Submit.root`."""
+    """Return the key of each full page in `tokens`. `parent` is the key of the page before them, or `Submit.root`.
+
+    A key is a hash of all tokens up to the page's end, and is the same in every layer group.
+    """
     keys = []
     data = TokenIds(tokens).data
     size = page_size * TOKEN_BYTES

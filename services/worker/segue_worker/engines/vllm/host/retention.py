@@ -1,11 +1,9 @@
 """Decide which sliding windows and recurrent states stay in vLLM's prefix cache. This module does no I/O.
 
-The host, the process that runs vLLM's scheduler, has a `WindowRetention` for each running job (request), and applies
-its decisions after every step. The worker uses `answer_interval` to store windows at the same positions.
+The host has a `WindowRetention` for each running job, and applies its decisions after every step. The worker uses
+`answer_interval` to store windows at the same positions.
 
-Here a window is the pages that a sliding-window or recurrent layer group needs to continue from one position. Recurrent
-state is a window of one token, and thus takes one page. Such groups are called sparse if the model also has full
-attention.
+A window is the pages that a sparse layer group needs to continue from one position. Recurrent state takes one page.
 
 Keeping every window would fill the cache, because these models have several sparse layers for each full-attention one.
 And a window helps only a request that continues exactly at its end. So a job keeps windows only at these boundaries:

@@ -1,6 +1,4 @@
-"""Translate the worker's jobs (admitted requests) into vLLM's requests, and vLLM's outputs into events for the worker.
-
-This runs in the host, the process with vLLM's scheduler, where `server` calls it for each `Submit` and each step.
+"""Translate the worker's jobs into vLLM's requests, and vLLM's outputs into events for the worker.
 
 Requests go straight to the engine core. That skips vLLM's front end, which would add the model's EOS tokens and
 sampling defaults a second time. It also skips most of vLLM's checks, and a bad value raises in the middle of a step and

@@ -1,13 +1,11 @@
 """Check at startup that a rank's copies move exactly the bytes of a page, whatever layout vLLM has chosen.
 
-A rank is vLLM's process for one GPU. The module `rank` copies pages by raw addresses, which it derives from the layers'
-tensors. This test writes random patterns into a source page through those tensors, has the page copied, and reads the
-result through the tensors again. It uses the last blocks of the cache, whose offsets are the most likely to overflow,
-and first fills them all with a known byte to detect stray writes.
+The module `rank` copies pages by raw addresses, which it derives from the layers' tensors. This test writes random
+patterns into a source page through those tensors, has the page copied, and reads the result through the tensors again.
+It uses the last blocks of the cache, whose offsets are the most likely to overflow, and first fills them all with a
+known byte to detect stray writes.
 
-Segue stores a page by layer group, which is all layers with the same window. vLLM may divide these layers among several
-of its KV cache groups, each with blocks of its own. If a page takes one block of cache group 0 and two of cache group
-1, and the cache has 100 blocks, the test uses these:
+If a page takes one block of cache group 0 and two of cache group 1, and the cache has 100 blocks, the test uses these:
 
     purpose       | lower guard | target page  | middle guard | source page  |
     block         | 92          | 93   94   95 | 96           | 97   98   99 |

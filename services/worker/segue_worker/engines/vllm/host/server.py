@@ -1,14 +1,4 @@
-"""The main loop of the host, the worker's child process for vLLM. `process.main` builds and runs the `Server`.
-
-It runs vLLM's steps, carries out the worker's commands, and reports the results as updates (see `protocol`). A job is
-one of the worker's requests. The ranks are vLLM's processes for each GPU, which also make the copies of KV cache
-between the device and the worker's RAM tier. `Server` connects these parts:
-
-    Core              vLLM's engine core, with its block `pool`, and the `budget` that delays jobs that do not fit
-    PageCache         pins blocks against eviction, queues the copies, and tracks which pages are cached
-    WindowRetention   decides which of a job's sliding windows and recurrent states stay cached
-    Translator        converts a `Submit` into vLLM's request, and vLLM's outputs into events
-    Ranks             the sockets over which the ranks receive copies
+"""The host's main loop, which runs vLLM's steps, carries out the worker's commands and reports the results.
 
 The work is divided among four threads:
 

@@ -1,7 +1,7 @@
 """Every use of vLLM's internals, none of which is a stable interface. Review this package for each new vLLM version.
 
-It is imported only under vLLM's interpreter: in the host, which is the process with vLLM's scheduler, and in the ranks,
-which are vLLM's workers for each GPU. vLLM's objects are typed as `Any`, because the worker's environment lacks vLLM.
+It is imported only under vLLM's interpreter, in the host and in the ranks. vLLM's objects are typed as `Any`, because
+the worker's environment lacks vLLM.
 
 - `config`: engine arguments and the set-up of the process.
 - `core`: the engine core and its scheduler.

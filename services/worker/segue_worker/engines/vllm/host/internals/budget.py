@@ -1,15 +1,9 @@
 """Let a request start or grow only if it can then reach its last reserved token without a preemption.
 
-This runs in the host, the process with vLLM's scheduler, where `core.HostScheduler` calls it for each step. Each
-request is a `JobRequest`, which stops at its `reserved_tokens` until the worker lets it grow.
-
 The worker's ledger normally ensures that the reservations fit, but it counts equal pages once, and vLLM may hold them
 twice. The budget applies the same rules, those of `host.block_usage`, to the blocks that requests really have:
 
     unreserved blocks = free blocks - blocks that the running requests have yet to allocate - headroom
-
-The headroom is for transient blocks, which a sliding window takes only during a prefill step. All other blocks of a
-request are its own blocks. `GroupUsage.peak` returns the most of each kind in one KV cache group.
 
 The host makes these calls:
 
@@ -19,9 +13,7 @@ The host makes these calls:
     fits             for each waiting request that vLLM is about to start
     free_skipped     after each step
 
-A request's `reserved_tokens` is a total length, input plus output, and the request is `at_reservation_limit` once it
-has that length. A step is in flight from when it is scheduled until its output is handled. vLLM's `num_computed_tokens`
-already includes the tokens of such steps.
+vLLM's `num_computed_tokens` already includes the tokens of the steps in flight.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Parse vLLM's engine arguments, and set up the process as `vllm serve` does.
-
-The host, the worker's child process for vLLM, calls these functions before it loads the model (see `host.startup`).
-"""
+"""Parse vLLM's engine arguments, and set up the process as `vllm serve` does."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """vLLM's engine core, and the scheduler and the KV connector that Segue has it load.
 
-This runs in the host, the worker's child process for vLLM, where `host.server` drives the `Core`. Only the connector
-and `_reserve_copiers` also run in the ranks, vLLM's workers for each GPU. A job is one of the worker's requests.
+This runs in the host. Only the connector and `_reserve_copiers` also run in the ranks.
 
 One step goes through these calls. The server passes the lock and the `on_...` callbacks to `Core.observe_steps`.
 
@@ -10,16 +9,13 @@ One step goes through these calls. The server passes the lock and the `on_...` c
       (the ranks run the model)          the only part that does not hold the lock
       HostScheduler.update_from_output   calls `on_nan`, lets vLLM handle the output, and calls `on_done`
 
-With async scheduling, the output is that of the previous step. Most methods of the connector and the scheduler override
-vLLM's. The decorator `overrides` fails at import if vLLM lacks one of them, except for the new names in `adds`.
+With async scheduling, the output is that of the previous step.
 
 The scheduler adds four rules to vLLM's own:
 
-- A request generates only the tokens that the worker has reserved, and then waits for its reservation to grow.
-  `BlockBudget` lets it start (`fits`) or grow (`grant_growth`) only if the blocks suffice. The budget caches sums over
-  the running requests, and `invalidate` resets the sums whenever a request may advance or end.
-- A prefill stops before an image that is not preprocessed yet. Another thread does that work, and `request.images`
-  tracks its progress.
+- A request generates only the tokens that the worker has reserved, and then waits for its reservation to grow. It
+  starts or grows only if `BlockBudget` finds that the blocks suffice.
+- A prefill stops before an image that is not preprocessed yet.
 - In a recurrent model, a prefill step ends at each position whose state the worker will store.
 - A request that `overtakes` goes before the running prefills too. vLLM's priorities order only the waiting requests.
 """

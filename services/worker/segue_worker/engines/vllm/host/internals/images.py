@@ -1,8 +1,7 @@
 """vLLM's multimodal processor, and the features with which a request tells vLLM about its images.
 
-This runs in the host, the worker's child process for vLLM. A prompt arrives with a span of special token ids for each
-image, which spell its digest and size (see `segue.images`). The ingress has computed the span's length with an
-`ImageRule`, which predicts the processor's tokens from an image's size alone. The host makes three calls:
+A prompt arrives with a span of special token ids for each image (see `segue.images`), whose length the ingress has
+predicted with an `ImageRule`. The host makes three calls:
 
     load_processor           at startup           checks the rule against the model's real processor
     ImageProcessor.expand    for each request     puts the model's own tokens in place of the spans, reading no image

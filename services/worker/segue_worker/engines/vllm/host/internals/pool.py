@@ -1,15 +1,13 @@
 """vLLM's block pool and prefix cache, with Segue's page keys in place of vLLM's block hashes.
 
-This runs in the host, the process with vLLM's scheduler, where `host.pages` calls it under the scheduler's lock. The
-worker names each page by a key, which is a hash of the whole prefix (`protocol.page_keys`). vLLM hashes blocks, and a
-cache group's blocks can be smaller than a page. So a block's hash is its page's key, followed by the offset of the
-block's last token in the page. For a page of 64 tokens with the key K:
+The worker names each page by a key (`protocol.page_keys`). vLLM hashes blocks, and a cache group's blocks can be
+smaller than a page. So a block's hash is its page's key, followed by the offset of the block's last token in the page.
+For a page of 64 tokens with the key K:
 
     blocks of 64 tokens   |              K + 63               |
     blocks of 16 tokens   | K + 15 | K + 31 | K + 47 | K + 63 |
 
-A block's name is its cache group and this hash. A cache group is one of vLLM's KV cache groups, of which each layer
-group has one or more. `observe` and `evict_last` patch vLLM's pool, once at startup.
+Use the pool under the scheduler's lock. `observe` and `evict_last` patch it, once at startup.
 """
 
 from __future__ import annotations

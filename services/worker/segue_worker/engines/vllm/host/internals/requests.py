@@ -1,9 +1,6 @@
 """Adapt vLLM's requests and outputs to resumed streams, growing reservations and Segue's grammars.
 
-`host.sampling` calls this in the host, the process with vLLM's scheduler. A job is one of the worker's requests.
-
-A grammar's mask has one bit for each token id, set if that token may come next. Segue computes masks itself, in a job's
-`JobMasks`. V1 is vLLM's older model runner, which only vLLM 0.32 has.
+V1 is vLLM's older model runner (`versions.uses_v1_runner`).
 """
 
 from __future__ import annotations
@@ -39,7 +36,7 @@ class JobRequest(Request):  # type: ignore[misc]
 
     Attributes:
         input_tokens: Its length at the start, including earlier output.
-        reserved_tokens: The length at which it waits for its reservation to grow.
+        reserved_tokens: The length, input plus output, at which it waits for its reservation to grow.
         masks: Computes the masks of its grammar, or None without a grammar. `masks.is_slow` becomes true once they have
             delayed the batch too much.
         overtakes: Whether it goes before other prompts.

@@ -1,14 +1,11 @@
-"""Patch the model runner of each rank, vLLM's worker for one GPU, once at startup.
+"""Patch the model runner of each rank, once at startup.
 
-The host, the process with vLLM's scheduler, calls `patch_model_runners`. The functions that take a `worker` then run in
-each rank, and that argument is vLLM's `Worker`. The patches have two purposes:
+The host calls `patch_model_runners`. The functions that take a `worker` then run in each rank, and that argument is
+vLLM's `Worker`. The patches have two purposes:
 
 - With speculative decoding, they attribute NaN logits to the right request. A request then has several rows of logits:
   one for its next token, and one for each draft token.
-- They let a request resume with earlier output on the V1 model runner.
-
-"V1" here is the older of vLLM's two model runners, which among the supported versions only 0.32 has. It does not mean
-vLLM's V1 engine, the package `vllm.v1`, to which both runners belong.
+- They let a request resume with earlier output on the older V1 model runner, which only vLLM 0.32 has.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Check and adapt vLLM's config for speculative decoding.
-
-`config.create_config` calls this in the host, the worker's child process for vLLM, before the model is loaded.
-"""
+"""Check and adapt vLLM's config for speculative decoding, before the model is loaded."""
 
 from __future__ import annotations
 

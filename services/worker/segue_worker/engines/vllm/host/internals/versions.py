@@ -1,7 +1,6 @@
 """The differences between the supported versions of vLLM, 0.32 and 0.36. No other module asks which version runs.
 
-The rest of `internals` calls these functions, both in the process with vLLM's scheduler (the host) and in vLLM's
-workers for each GPU (the ranks). `config` is always a `VllmConfig`, and `step` a `SchedulerOutput`.
+`config` is always a `VllmConfig`, and `step` a `SchedulerOutput`.
 """
 
 from __future__ import annotations
