@@ -1,4 +1,4 @@
-"""All caches of a local cluster together stay within the README's figure."""
+"""All caches of a local cluster together stay within the figure in docs/install.md."""
 
 from __future__ import annotations
 
