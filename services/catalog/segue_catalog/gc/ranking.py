@@ -22,7 +22,7 @@ the window objects that one restore reads. With a sliding window of two chunks, 
 
 Removing the window in A and B frees bytes, and the chunks stay. A restore can then still end after E, but not after B.
 
-A conversation's turn is one prompt and its answer. The next prompt repeats both, so a conversation is a path in a tree.
+Each turn of a conversation repeats the previous prompt and its answer, so a conversation is a path in a tree.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The models that the ingress serves: the names in the catalog whose workers have published a bundle.
 
-A `BundleRef` has two hashes: `digest` identifies the whole bundle, and `tokenizer` is the digest of the tokenizer that
-its workers use. A bundle is usable only if the tokenizer in it has that digest.
+A bundle is usable only if the tokenizer in it has the same digest as the one that its workers use.
 
 A model stays listed when its workers are gone, so that a request for it can make an autoscaler start one.
 """

@@ -28,9 +28,6 @@ If something else happens before the switch:
     The stream is interrupted.           The prefetch is cancelled, and the stream resumes with the KV cache it loaded.
 
 This module chooses the streams and judges their progress. `RouterMachine` runs the prefetches and makes the switch.
-
-A prefetch's phase is WAITING in the router's queue, ACCEPTED while the successor loads the KV cache, and STREAMING once
-its token has arrived.
 """
 
 from __future__ import annotations

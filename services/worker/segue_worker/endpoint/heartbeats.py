@@ -5,7 +5,8 @@
 A router opens several tunnels, and elects one of them to carry its heartbeats. It numbers its elections with a term,
 and the highest term wins. A router without an elected tunnel gets no heartbeats.
 
-The first heartbeat has a snapshot of the cached prefixes, and later ones carry only the changes.
+The first heartbeat has a snapshot of the prefixes on the device, and later ones carry only changes. The RAM and SSD
+tiers hold too much for a snapshot, so their listing is paginated over several heartbeats.
 
 Heartbeats are numbered per router without gaps, so the router can detect a lost heartbeat and request a new snapshot.
 The last heartbeats on a closing tunnel are often lost, so an election names the heartbeat from which to continue:

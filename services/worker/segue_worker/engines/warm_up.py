@@ -1,7 +1,7 @@
 """Choose the dummy requests that an engine runs at startup, so that it has cost estimates before its first request.
 
-The native and vLLM engines call `measure_steps`. It only decides what to run. The engine times the resulting steps as
-it does all others, and records them in its `StepCosts` (costs.py). There are two phases:
+`measure_steps` only decides what to run. The engine times the resulting steps as it does all others. There are two
+phases:
 
 1. One long prompt, repeated until it stops getting faster. This measures prefill and a decode batch of one.
 2. A short prompt in every lane. This measures a full decode batch.
@@ -23,8 +23,8 @@ _STABLE_RUNS = 6
 _IMPROVEMENT = 0.95
 _PREFILL_BUDGET_S = 8.0
 
-# Without compilation, a first run of seconds is within about 6% of the fastest one. Such an engine therefore stops
-# repeating a phase after this time.
+# If an engine compiles nothing, a first run that takes seconds is within about 6% of the fastest one. Such an engine
+# therefore stops repeating either phase after this time.
 _UNCOMPILED_BUDGET_S = 1.5
 
 
