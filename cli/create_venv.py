@@ -19,6 +19,7 @@ NEWEST_PYTHON = (3, 14)
 TORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PROBE_TIMEOUT_S = 10.0
 _EXIT_INTERRUPTED = 130
+_EXIT_TERMINATED = 143
 _MARKER = ".made-by-segue"  # Only a folder with this file is ever erased.
 _PIP = "pip>=25.1"  # Earlier versions show no progress while they unpack, which takes minutes.
 
@@ -129,9 +130,20 @@ def install_cpu_torch(python: Path, version: str) -> None:
 
 
 def _run_step(title: str, command: "list[str]", python: Path) -> int:
-    """Run a command like the Makefile's `STEP`, in the environment of `python`, and return its exit status."""
+    """Run a command like the Makefile's `STEP`, in the environment of `python`, and return its exit status.
+
+    If the user has stopped the step, this exits, so that the caller does not go on to a fallback.
+    """
     log = python.parent.parent / "install.log"
-    return subprocess.call([python, Path(__file__).with_name("run_step.py"), log, title, *command])
+    step = subprocess.Popen([python, Path(__file__).with_name("run_step.py"), log, title, *command])
+    try:
+        status = step.wait()
+    except KeyboardInterrupt:
+        step.wait()  # Ctrl-C has reached pip too, which is cleaning up.
+        raise
+    if status in (_EXIT_INTERRUPTED, _EXIT_TERMINATED):
+        sys.exit(status)
+    return status
 
 
 def _output(command: "list[str]", timeout_s: float = 120.0, **variables: str) -> str:

@@ -85,7 +85,9 @@ class StatusLine:
 def run(command: list[str], log: Path) -> int:
     """Run the command to its end, and return its exit status."""
     reader, writer = _open_terminal()
-    process = subprocess.Popen(command, stdout=writer, stderr=writer, env={**os.environ, "TERM": "xterm"})
+    # The status line would hide a prompt for an index's password, so pip must fail instead of waiting.
+    environment = {**os.environ, "TERM": "xterm", "PIP_NO_INPUT": "1"}
+    process = subprocess.Popen(command, stdout=writer, stderr=writer, env=environment)
     os.close(writer)
 
     stop_signals = []

@@ -78,7 +78,7 @@ class Failover:
             return f"[nothing was killed: {self._refusal}]"
         restart = f"`segue up` restarts {self._killed}"
         for attempt, following in pairwise(served.get("attempt_details", [])):
-            if attempt["worker"] == self._killed != following["worker"]:
+            if attempt["worker"] == self._killed and following["worker"] != self._killed:
                 return (
                     f"[moved to {following['worker']} after token {following['resumed_at']}, "
                     f"with a pause of {self._pause_s:.1f} s; {restart}]"
@@ -183,7 +183,7 @@ def _converse(conversation: Conversation, killer: WorkerKiller) -> int:
                 _note("[the worker of the next answer will get kill -9; ask for a long answer]")
             else:
                 failover = Failover(killer) if kill_next else None
-                kill_next = False
+                kill_next = False  # Even if this turn fails, so that no later answer is killed by surprise.
                 served = conversation.send(line, failover)
                 if served:
                     _note(status_line(served))

@@ -68,7 +68,7 @@ def test_a_signal_stops_the_command_without_showing_its_output(
     tmp_path: Path, signum: int, send: Callable[[int, int], None]
 ) -> None:
     """Ctrl-C reaches the whole process group, whereas make passes SIGTERM only to its own child."""
-    command = step(tmp_path, "import os, time; print('pid', os.getpid()); time.sleep(600)")
+    command = step(tmp_path, "import os, time; print(f'pid {os.getpid()}'); time.sleep(600)")
     with subprocess.Popen(command, stdout=PIPE, stderr=PIPE, text=True, start_new_session=True) as process:
         assert process.stdout is not None
         pid = next(int(line.split()[-1]) for line in process.stdout if "pid" in line)

@@ -116,8 +116,9 @@ def _trend_failures(samples: Sequence[Sample]) -> Iterator[str]:
         yield f"{', '.join(sorted(unmatched))} was out of service for a whole quarter"
 
     halfway = samples[len(samples) // 2]
-    for job, repeats in samples[-1].jobs.items():
-        if repeats == halfway.jobs.get(job, 0):
+    for job in JOBS:
+        repeats = samples[-1].jobs.get(job, 0)
+        if repeats > 0 and repeats == halfway.jobs.get(job, 0):
             yield f"{job} has stopped in the first half of the run"
     for name, share in _shares_of_work(samples).items():
         if share < _MIN_SHARE_OF_WORK:

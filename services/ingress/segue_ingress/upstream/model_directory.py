@@ -32,7 +32,6 @@ from segue_ingress.upstream.tokenizer_cache import RETRY_FETCH_S, LoadError, Tok
 
 _RPC_TIMEOUT_S = 2.0
 _REFRESH_INTERVAL_S = 3.0
-_EMPTY_REFRESH_INTERVAL_S = 0.25  # While there is no model, so that a new cluster lists its first one promptly.
 _MIN_ON_DEMAND_INTERVAL_S = 0.5  # A request for an unknown name causes a refresh only if the last is this old.
 
 log = get_logger(__name__)
@@ -117,7 +116,10 @@ class ModelDirectory:
     async def run(self) -> None:
         """Refresh the list periodically until cancelled."""
         while True:
-            interval_s = _REFRESH_INTERVAL_S if self._models else min(_REFRESH_INTERVAL_S, _EMPTY_REFRESH_INTERVAL_S)
+            interval_s = _REFRESH_INTERVAL_S
+            if not self._models:
+                # A new cluster should list its first model promptly. Any client could cause this rate too.
+                interval_s = min(interval_s, _MIN_ON_DEMAND_INTERVAL_S)
             await asyncio.sleep(interval_s * random.uniform(0.7, 1.3))  # noqa: S311
             await self._refresh()
 

@@ -82,7 +82,7 @@ def suits_float16(module: nn.Module, device: torch.device) -> bool:
     if not _can_pack(device):
         return False
     weights = (layer.weight for layer in module.modules() if type(layer) is nn.Linear)
-    blocks = (block for weight in weights for block in weight.flatten().split(_BLOCK_WEIGHTS))
+    blocks = (block for weight in weights for block in torch.split(weight.flatten(), _BLOCK_WEIGHTS))
     rounding_errors = (float((block.half().float() - block).abs().max()) for block in blocks)
     return all(error < _SMALLEST_FLOAT16 for error in rounding_errors)
 
