@@ -23,7 +23,7 @@ def draw_drain_chart(results: Mapping[str, Mapping[str, Any]]) -> None:
     Args:
         results: The report's `scenarios`, which must include `CHART_SCENARIOS`.
     """
-    figure = Figure(figsize=(10, 3.3), layout="constrained")
+    figure = Figure(figsize=(10, 3.5), layout="constrained")
     panels = figure.subplots(1, len(CHART_SCENARIOS), sharex=True, sharey=True)
     prompt_tokens = max(results["drain"]["timeline"]["tokens"], key=int)
     for axis, (name, title) in zip(panels, CHART_SCENARIOS.items(), strict=True):
@@ -33,7 +33,7 @@ def draw_drain_chart(results: Mapping[str, Mapping[str, Any]]) -> None:
         axis.plot(times_s, counts, color=_LINE_COLOR, linewidth=2.5)
         _mark_fault(axis, "SIGTERM" if name == "drain" else "kill -9")
         gap_s = results[name]["moved_gap_s"]["median"]
-        axis.set_title(f"{title}: {gap_s:.1f} s pause", fontsize=11.5, loc="left")
+        axis.set_title(f"{title}\nPause: {gap_s:.1f} s", fontsize=11.5, loc="left")
         axis.margins(x=0)
         axis.spines[["top", "right"]].set_visible(False)
     heading = f"Simulated: an answer to a prompt of {int(prompt_tokens):,} tokens loses its H100"

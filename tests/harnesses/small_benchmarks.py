@@ -174,7 +174,8 @@ RUNS = {
         ("scenarios", "kill", "moved_gap", "median"),
         {"benchmarks.support.losses.MAX_IDLE_S": 0, "benchmarks.support.losses.AGENTS_WATCH_S": 0}
         | {"benchmarks.support.losses.TURN_OUTPUT_TOKENS": 4, "benchmarks.support.losses.MIN_STEADINESS": 0}
-        | {"benchmarks.support.losses.TIMELINE_BEFORE_S": 0.2, "benchmarks.support.losses.TIMELINE_AFTER_S": 1},
+        | {"benchmarks.support.losses.TIMELINE_BEFORE_S": 0.2, "benchmarks.support.losses.TIMELINE_AFTER_S": 1}
+        | {"STANDBY_MIN_TOKENS": 1_024, "benchmarks.support.losses.MIN_FROM_RAM_PERCENT": 0},
         {"SCENARIOS": lambda full: {name: replace(scenario, prompts=(3_000,)) for name, scenario in full.items()}},
     ),
     "kv_data_path": SmallRun(
