@@ -69,6 +69,9 @@ def test_a_signal_stops_the_command_without_showing_its_output(
 ) -> None:
     """Ctrl-C reaches the whole process group, whereas make passes SIGTERM only to its own child."""
     command = step(tmp_path, "import os, time; print(f'pid {os.getpid()}'); time.sleep(600)")
+    # A shell's background job ignores SIGINT, which the children would inherit. A handler is not inherited.
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, lambda *_: None)
     with subprocess.Popen(command, stdout=PIPE, stderr=PIPE, text=True, start_new_session=True) as process:
         assert process.stdout is not None
         pid = next(int(line.split()[-1]) for line in process.stdout if "pid" in line)
