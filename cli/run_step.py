@@ -84,21 +84,25 @@ class StatusLine:
 
 def run(command: list[str], log: Path) -> int:
     """Run the command to its end, and return its exit status."""
+    process: subprocess.Popen[bytes] | None = None
+    stop_signals = []
+
+    def note_signal(signum: int, _frame: object) -> None:
+        stop_signals.append(signum)
+        # Ctrl-C reaches the command by itself, and a second one would cut its cleanup.
+        if process is not None and signum != signal.SIGINT:
+            process.send_signal(signum)
+
+    signal.signal(signal.SIGINT, note_signal)
+    signal.signal(signal.SIGTERM, note_signal)
+
     reader, writer = _open_terminal()
     # The status line would hide a prompt for an index's password, so pip must fail instead of waiting.
     environment = {**os.environ, "TERM": "xterm", "PIP_NO_INPUT": "1"}
     process = subprocess.Popen(command, stdout=writer, stderr=writer, env=environment)
     os.close(writer)
-
-    stop_signals = []
-
-    def note_signal(signum: int, _frame: object) -> None:
-        stop_signals.append(signum)
-        if signum != signal.SIGINT:  # Ctrl-C reaches the command by itself, and a second one would cut its cleanup.
-            process.send_signal(signum)
-
-    signal.signal(signal.SIGINT, note_signal)
-    signal.signal(signal.SIGTERM, note_signal)
+    if stop_signals:  # The signal may have come before the command existed.
+        process.terminate()
 
     output = Output()
     status_line = StatusLine()

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import grpc.aio
 
-from segue.contracts.v1 import registration_pb2, router_pb2, router_pb2_grpc, worker_pb2, worker_pb2_grpc
+from segue.contracts.v1 import registration_pb2, router_pb2, router_pb2_grpc
 from segue.service.access import Role
 from segue_cli.connection import Connection, Target
-from segue_cli.demo.admin_client import is_routable
+from segue_cli.demo.admin_client import describe, is_routable
 from segue_cli.discovery import LocalCluster
 
 _RPC_TIMEOUT_S = 10.0
@@ -118,11 +118,9 @@ async def _find_worker(workers: list[registration_pb2.Endpoint], request_id: str
 
 async def _latest_attempt(worker: registration_pb2.Endpoint, request_id: str) -> int:
     """Return the number of the request's latest attempt on this worker, or 0 if it has none."""
-    async with Target(worker.address).open_channel(Role.WORKER) as channel:
-        stub = worker_pb2_grpc.WorkerStub(channel)
-        try:
-            description = await stub.Describe(worker_pb2.DescribeRequest(), timeout=_RPC_TIMEOUT_S)
-        except grpc.aio.AioRpcError as error:
-            raise KillRefusedError(f"{worker.worker} did not list its requests ({error.code().name})") from None
+    try:
+        description = await describe(worker.address)
+    except grpc.aio.AioRpcError as error:
+        raise KillRefusedError(f"{worker.worker} did not list its requests ({error.code().name})") from None
     attempts = [assignment.attempt for assignment in description.assignments if assignment.request_id == request_id]
     return max(attempts, default=0)

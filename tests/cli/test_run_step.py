@@ -69,9 +69,6 @@ def test_a_signal_stops_the_command_without_showing_its_output(
 ) -> None:
     """Ctrl-C reaches the whole process group, whereas make passes SIGTERM only to its own child."""
     command = step(tmp_path, "import os, time; print(f'pid {os.getpid()}'); time.sleep(600)")
-    # A shell's background job ignores SIGINT, which the children would inherit. A handler is not inherited.
-    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
-        signal.signal(signal.SIGINT, lambda *_: None)
     with subprocess.Popen(command, stdout=PIPE, stderr=PIPE, text=True, start_new_session=True) as process:
         assert process.stdout is not None
         pid = next(int(line.split()[-1]) for line in process.stdout if "pid" in line)
@@ -80,3 +77,14 @@ def test_a_signal_stops_the_command_without_showing_its_output(
     assert (process.returncode, errors) == (128 + signum, "")
     with pytest.raises(ProcessLookupError):
         os.kill(pid, 0)
+
+
+def test_a_signal_while_the_command_starts_stops_it_too(tmp_path: Path) -> None:
+    runner = (
+        "import signal; from cli import run_step; open_terminal = run_step._open_terminal\n"
+        "run_step._open_terminal = lambda: signal.raise_signal(signal.SIGTERM) or open_terminal()\n"
+        "exit(run_step.main())"
+    )
+    command = [sys.executable, "-c", runner, str(tmp_path / "log"), "installing", "sleep", "600"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert (result.returncode, result.stderr) == (128 + signal.SIGTERM, "")
