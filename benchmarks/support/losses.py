@@ -161,7 +161,6 @@ class Run(ABC):
         if self._scenario.backlog:
             await self._prefill()
         self._clients = [asyncio.create_task(client) for client in self._create_clients()]
-        worker_exit = asyncio.create_task(self._wait_for_exit())
         try:
             await self._wait_for_baseline()
             if self._scenario.standby:
@@ -177,12 +176,11 @@ class Run(ABC):
             cpu_s = self._cpu_s() - cpu_before_s
             counts = await read_counts(self._client.http, self._survivors)
             if self._scenario.timeline:
-                self.timeline = await self._record_timeline(await worker_exit)
+                self.timeline = await self._record_timeline()
         finally:
-            tasks = [*self._clients, worker_exit]
-            for task in tasks:
+            for task in self._clients:
                 task.cancel()
-            await asyncio.wait(tasks)
+            await asyncio.wait(self._clients)
         counts.subtract(before)
         figures = self._figures(counts["prefilled_tokens"]) | _restored_shares(counts)
         if self._scenario.standby:
@@ -275,17 +273,12 @@ class Run(ABC):
             signal_trees([self._lost.child], fault.value)
         self._fault_s = time.perf_counter()
 
-    async def _wait_for_exit(self) -> float:
-        """Return the time at which the lost worker's process ended."""
-        await self._lost.child.wait_ended(_TIMEOUT_S)
-        return time.perf_counter()
-
-    async def _record_timeline(self, exit_s: float) -> dict[str, Any]:
+    async def _record_timeline(self) -> dict[str, Any]:
         """Let the streams run until the timeline's end, and sample those of the lost worker.
 
         Returns:
             `tokens` has a list for each prompt length. It counts the tokens that the client has received since
-            `start_s`, every `step_s`. `exit_s` is the end of the worker's process. Times are seconds since the fault.
+            `start_s`, every `step_s`. Times are seconds since the fault.
         """
         start_s = self._fault_s - TIMELINE_BEFORE_S
         end_s = self._fault_s + TIMELINE_AFTER_S
@@ -297,12 +290,7 @@ class Run(ABC):
                 arrivals_s = conversation.answers[0].arrivals_s
                 totals = [bisect.bisect(arrivals_s, start_s + step * TIMELINE_STEP_S) for step in range(steps + 1)]
                 tokens[str(len(conversation.tokens))] = [total - totals[0] for total in totals]
-        return {
-            "start_s": -TIMELINE_BEFORE_S,
-            "step_s": TIMELINE_STEP_S,
-            "exit_s": round(exit_s - self._fault_s, 2),
-            "tokens": tokens,
-        }
+        return {"start_s": -TIMELINE_BEFORE_S, "step_s": TIMELINE_STEP_S, "tokens": tokens}
 
     def _cpu_s(self) -> float:
         """Return the CPU time of the cluster's processes, without the lost worker's."""
