@@ -15,7 +15,7 @@ BENCH_NAMES := $(or $(NAME),failover)
 UNKNOWN_BENCHMARKS := $(filter-out $(BENCHMARKS),$(BENCH_NAMES))
 
 .PHONY: bench
-# Compare how Segue, Dynamo and vllm-router survive the loss of a node (about an hour), or run one benchmark (NAME=...).
+# Compare how Segue, Dynamo and vllm-router survive the loss of a node (one to two hours), or run one benchmark (NAME=...).
 bench: $(if $(UNKNOWN_BENCHMARKS),,setup $(foreach name,$(BENCH_NAMES),$(PEERS_$(name))))
 	@$(if $(UNKNOWN_BENCHMARKS),echo "There is no benchmark named $(UNKNOWN_BENCHMARKS). Set NAME to one of: $(BENCHMARKS)" >&2; exit 1)
 	@for name in $(BENCH_NAMES); do $(BIN)/python -m benchmarks.$$name $(ARGS) || exit; done

@@ -9,12 +9,13 @@ import pytest
 from tests.support.paths import REPO_ROOT
 
 PAGE = (REPO_ROOT / "docs/benchmarks.md").read_text()
+CITING_PAGES = PAGE + (REPO_ROOT / "docs/sizing.md").read_text()
 REPORTS = sorted(REPO_ROOT.glob("benchmarks/reports/*.json"))
 # The output of the demo, the chaos test and the soak.
 TEXT_REPORTS = sorted(path for path in REPO_ROOT.glob("benchmarks/reports/*") if path.suffix in {".md", ".txt"})
-MAX_REPORT_BYTES = 60_000
+MAX_REPORT_BYTES = 70_000  # The largest, of the 36 trials of `failover`, has about 65,000.
 
-MEASURED = re.compile(r"[Mm]easured at commit `(\w+)` \(\[raw report\]\(\.\./benchmarks/reports/([\w.-]+)\)\)")
+ORIGIN = re.compile(r"at commit `(\w+)` \(\[raw report\]\(\.\./benchmarks/reports/([\w.-]+)\)\)")
 PUBLISHED = re.compile(r"[Pp]ublished at commits? `\w+`.* not kept")
 LOCAL_PATH = re.compile(r"(?<![\w/])/(?:home|root|tmp|work|dev|Users)/\S*")
 
@@ -23,9 +24,9 @@ each_report = pytest.mark.parametrize("path", REPORTS, ids=lambda path: path.nam
 
 @each_report
 def test_a_report_is_linked_with_its_commit(path: Path) -> None:
-    stated_commits = [commit for commit, name in MEASURED.findall(PAGE) if name == path.name]
+    stated_commits = [commit for commit, name in ORIGIN.findall(CITING_PAGES) if name == path.name]
     assert set(stated_commits) == {json.loads(path.read_text())["commit"]}
-    assert len(stated_commits) == PAGE.count(f"reports/{path.name})"), "a link to it states no commit"
+    assert len(stated_commits) == CITING_PAGES.count(f"reports/{path.name})"), "a link to it states no commit"
 
 
 @each_report
@@ -51,5 +52,5 @@ def test_every_section_with_a_table_states_its_commit() -> None:
     _overview, *sections = re.split(r"^##+ ", PAGE, flags=re.MULTILINE)
     with_tables = [section for section in sections if "\n|---" in section]
     assert with_tables
-    without_commit = [section for section in with_tables if not (MEASURED.search(section) or PUBLISHED.search(section))]
+    without_commit = [section for section in with_tables if not (ORIGIN.search(section) or PUBLISHED.search(section))]
     assert [section.partition("\n")[0] for section in without_commit] == []
