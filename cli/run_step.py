@@ -101,7 +101,7 @@ def run(command: list[str], log: Path) -> int:
     environment = {**os.environ, "TERM": "xterm", "PIP_NO_INPUT": "1"}
     process = subprocess.Popen(command, stdout=writer, stderr=writer, env=environment)
     os.close(writer)
-    if stop_signals:  # The signal may have come before the command existed.
+    if stop_signals:  # The command may have missed that signal, and has nothing to clean up yet.
         process.terminate()
 
     output = Output()

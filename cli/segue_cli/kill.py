@@ -119,7 +119,7 @@ async def _find_worker(workers: list[registration_pb2.Endpoint], request_id: str
 async def _latest_attempt(worker: registration_pb2.Endpoint, request_id: str) -> int:
     """Return the number of the request's latest attempt on this worker, or 0 if it has none."""
     try:
-        description = await describe(worker.address)
+        description = await describe(worker.address, timeout_s=_RPC_TIMEOUT_S)
     except grpc.aio.AioRpcError as error:
         raise KillRefusedError(f"{worker.worker} did not list its requests ({error.code().name})") from None
     attempts = [assignment.attempt for assignment in description.assignments if assignment.request_id == request_id]

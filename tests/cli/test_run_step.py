@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import textwrap
 from collections.abc import Callable
 from pathlib import Path
 from subprocess import PIPE
@@ -80,11 +81,19 @@ def test_a_signal_stops_the_command_without_showing_its_output(
 
 
 def test_a_signal_while_the_command_starts_stops_it_too(tmp_path: Path) -> None:
-    runner = (
-        "import signal; from cli import run_step; open_terminal = run_step._open_terminal\n"
-        "run_step._open_terminal = lambda: signal.raise_signal(signal.SIGTERM) or open_terminal()\n"
-        "exit(run_step.main())"
-    )
+    runner = textwrap.dedent("""
+        import os
+        import signal
+
+        from cli import run_step
+
+        def open_terminal_after_a_signal():
+            signal.raise_signal(signal.SIGTERM)
+            return os.pipe()
+
+        run_step._open_terminal = open_terminal_after_a_signal
+        exit(run_step.main())
+    """)
     command = [sys.executable, "-c", runner, str(tmp_path / "log"), "installing", "sleep", "600"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert (result.returncode, result.stderr) == (128 + signal.SIGTERM, "")

@@ -195,7 +195,9 @@ async def drain(target: str, grace_ms: int = 20_000) -> worker_pb2.DrainResponse
         return response
 
 
-async def describe(target: str, cluster: Cluster | None = None) -> worker_pb2.DescribeResponse:
+async def describe(
+    target: str, cluster: Cluster | None = None, timeout_s: float = _RPC_TIMEOUT_S
+) -> worker_pb2.DescribeResponse:
     """Return the identity, running requests and heartbeat (`observation`) of the worker at HOST:PORT.
 
     If the worker requires TLS, pass its `cluster`, which has the certificates.
@@ -203,7 +205,7 @@ async def describe(target: str, cluster: Cluster | None = None) -> worker_pb2.De
     channel = cluster.open_channel(target, Role.WORKER) if cluster else _plain_channel(target)
     async with channel:
         response: worker_pb2.DescribeResponse = await worker_pb2_grpc.WorkerStub(channel).Describe(
-            worker_pb2.DescribeRequest(), timeout=_RPC_TIMEOUT_S
+            worker_pb2.DescribeRequest(), timeout=timeout_s
         )
         return response
 
