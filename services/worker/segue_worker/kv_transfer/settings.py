@@ -48,7 +48,7 @@ _MAX_THREADS = 16
 _MIN_CHECKPOINT_THREADS = 4
 """Captures and uploads also wait for the device or the network, so even few cores keep this many of each busy."""
 _READS_PER_CORE = 4
-"""One read from S3 is assumed to get 0.3 GB/s, which takes about a quarter of a fast core."""
+"""One read from S3 is assumed to get 0.3 GB/s, and to take about a quarter of a core."""
 _BYTES_PER_THREAD_POOL = 1 << 30
 """A pool gets fewer threads if their transfers would together hold more memory than this."""
 _BYTES_PER_UPLOAD = 16 << 20
