@@ -17,12 +17,12 @@ from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.state import user_cache
 
 # A copy on PATH is ignored, because it may be another version or a GPU build.
-_SERVER = Program("llama-server", "llama.cpp 9222 cpu_*", usable=lambda _path: False)
+LLAMA_SERVER = Program("llama-server", "llama.cpp ==9222 cpu_*", usable=lambda _path: False)
 
 
 def llama_server(http: httpx2.AsyncClient, weights: Path, port: int, arguments: Sequence[str]) -> ChildSpec:
     """Describe `llama-server` on loopback."""
-    argv = (str(find(_SERVER)), "--model", str(weights), "--host", "127.0.0.1", "--port", str(port), *arguments)
+    argv = (str(find(LLAMA_SERVER)), "--model", str(weights), "--host", "127.0.0.1", "--port", str(port), *arguments)
     return server_spec("llama-server", argv, health_probe(http, port))
 
 
@@ -36,7 +36,7 @@ def convert(folder: Path, precision: str) -> Path:
         if precision == "F32":
             _write_gguf(folder, partial)
         else:
-            quantize = find(_SERVER).with_name("llama-quantize")
+            quantize = find(LLAMA_SERVER).with_name("llama-quantize")
             subprocess.run([quantize, convert(folder, "F32"), partial, precision], check=True, capture_output=True)
         partial.replace(path)
     return path
