@@ -16,7 +16,6 @@ TEXT_REPORTS = sorted(path for path in REPO_ROOT.glob("benchmarks/reports/*") if
 MAX_REPORT_BYTES = 70_000  # The largest, of the 36 trials of `failover`, has about 65,000.
 
 ORIGIN = re.compile(r"at commit `(\w+)` \(\[raw report\]\(\.\./benchmarks/reports/([\w.-]+)\)\)")
-PUBLISHED = re.compile(r"[Pp]ublished at commits? `\w+`.* not kept")
 LOCAL_PATH = re.compile(r"(?<![\w/])/(?:home|root|tmp|work|dev|Users)/\S*")
 
 each_report = pytest.mark.parametrize("path", REPORTS, ids=lambda path: path.name)
@@ -52,5 +51,5 @@ def test_every_section_with_a_table_states_its_commit() -> None:
     _overview, *sections = re.split(r"^##+ ", PAGE, flags=re.MULTILINE)
     with_tables = [section for section in sections if "\n|---" in section]
     assert with_tables
-    without_commit = [section for section in with_tables if not (ORIGIN.search(section) or PUBLISHED.search(section))]
+    without_commit = [section for section in with_tables if not ORIGIN.search(section)]
     assert [section.partition("\n")[0] for section in without_commit] == []
