@@ -156,7 +156,7 @@ test-release: setup
 sim: setup
 	@$(BIN)/python -m tests.simulator $(or $(ARGS),--help)
 
-# Inject faults into a loaded cluster for about 30 minutes (ENGINE=vllm, ARGS="--seed 2 --rounds 1").
+# Inject faults into a loaded cluster for 30 to 40 minutes (ENGINE=vllm, ARGS="--seed 2 --rounds 1").
 chaos: setup $(if $(filter vllm remote,$(ENGINE)),$(VLLM_CPU))
 	@$(BIN)/python -m tests.chaos $(if $(ENGINE),--engine $(ENGINE)) $(ARGS)
 
