@@ -21,6 +21,7 @@ from segue.protocol.messages import (
 )
 from segue.tunnel import CloseReason
 from segue_worker.controller.state import Phase
+from segue_worker.endpoint import token_batcher
 from segue_worker.engines.base import JobEnded
 from tests.services.worker.harness import CODEC, EPOCH, NUM_PAGES, close_reason, connect, generate_request, running
 from tests.support.crashes import recorded_crashes
@@ -157,14 +158,18 @@ async def test_a_cancel_for_an_earlier_attempt_or_epoch_is_ignored() -> None:
         await worker.wait_idle()
 
 
-async def test_the_deltas_of_one_step_share_a_frame() -> None:
+async def test_the_deltas_of_one_step_share_a_frame(monkeypatch: pytest.MonkeyPatch) -> None:
+    # With batches of tokens, the number of deltas would depend on how fast the steps run.
+    monkeypatch.setattr(token_batcher, "BUSY_STREAMS", 17)
     async with running(paused=True, lanes=16) as worker, connect(worker) as router:
         exchanges = [await router.offer(PROMPT, max_new_tokens=30) for _ in range(16)]
         while not worker.interpreter.idle:
             await worker.engine.step()
         await asyncio.gather(*(exchange.finish() for exchange in exchanges))
+        deltas = sum(len(exchange.deltas) for exchange in exchanges)
         frames = router.tunnel._reader.sequence.last
-        assert sum(len(exchange.deltas) for exchange in exchanges) > 2 * frames
+        assert deltas == 16 * 30
+        assert deltas > 2 * frames
 
 
 @pytest.mark.slow
