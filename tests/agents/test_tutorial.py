@@ -102,8 +102,9 @@ async def test_the_tutorial_works_word_for_word(checkout: Path) -> None:
         assert f"[kill -9 {killed}]" in failover.stderr and f"[moved to {resumed.worker} after token" in failover.stderr
         assert resumed.cached >= CHUNK_TOKENS
         async for _ in poll(f"the first terminal shows the restart of {killed}", TIMEOUT_S):
-            if f"{killed}   | supervisor: was killed by SIGKILL; starting it again" in (checkout / LOG).read_text():
+            if f"{killed}   | supervisor: is ready again" in (checkout / LOG).read_text():
                 break
+        assert f"{killed}   | supervisor: was killed by SIGKILL; starting it again" in (checkout / LOG).read_text()
 
         await run(install)
         # The SDK is someone else's program, so it gets none of the developer's variables.

@@ -247,6 +247,8 @@ class Child:
     async def _probe_until_ready(self) -> None:
         while not await self._passes_probe():  # noqa: ASYNC110 - another process cannot set an event
             await asyncio.sleep(self.spec.probe_interval_s)
+        if self.restarts:
+            self._emit("supervisor: is ready again")
         await self._set_state(State.READY)
 
     async def _passes_probe(self) -> bool:

@@ -60,6 +60,7 @@ async def test_killed_child_is_restarted_with_growing_delays(tmp_path: Path) -> 
     delays = [line.rpartition(" in ")[2] for line in lines if "starting it again" in line]
     assert delays == ["0.01 s", "0.02 s", "0.04 s"]
     assert "supervisor: was killed by SIGKILL; starting it again in 0.01 s" in lines
+    assert lines.count("supervisor: is ready again") == 3
 
 
 async def test_failed_start_reports_the_output_and_is_not_retried(tmp_path: Path) -> None:
