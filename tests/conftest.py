@@ -14,7 +14,7 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 import gc
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -155,17 +155,13 @@ def s3_server(
     return server
 
 
-def count_unsupported(skips: Iterable[str]) -> dict[str, int]:
-    """Count the skips whose message starts with "unsupported here: ", by reason."""
-    reasons = (reason.partition("unsupported here: ")[2].strip().rstrip("')") for reason in skips)
-    return dict(Counter(reason for reason in reasons if reason))
-
-
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """List the tests that this machine could not run, so that a green run does not hide them."""
-    counts = count_unsupported(str(report.longrepr) for report in terminalreporter.stats.get("skipped", ()))
-    for reason, count in counts.items():
-        terminalreporter.write_line(f"unsupported here: {reason} ({count})")
+    skips = (report.longrepr for report in terminalreporter.stats.get("skipped", ()))
+    reasons = Counter(message.removeprefix("Skipped: ") for _path, _line, message in skips)
+    for reason, count in reasons.items():
+        if reason.startswith("unsupported here: "):
+            terminalreporter.write_line(f"{reason} ({count})")
 
 
 @pytest.fixture(scope="session", autouse=True)
