@@ -38,10 +38,12 @@ def register():
     import os, time
     from vllm.v1.worker.worker_base import WorkerWrapperBase
     execute = WorkerWrapperBase.execute_model
-    def execute_unless_held(*args):
-        while os.path.exists(os.path.join(os.path.dirname(__file__), "hold")):
+    hold = os.path.join(os.path.dirname(__file__), "hold")
+    def execute_unless_held(worker, step):
+        # An empty step follows a job's release. Holding it would keep the next job from starting.
+        while step.total_num_scheduled_tokens and os.path.exists(hold):
             time.sleep(0.01)
-        return execute(*args)
+        return execute(worker, step)
     WorkerWrapperBase.execute_model = execute_unless_held
 
     from vllm.platforms.cpu import CpuPlatform
