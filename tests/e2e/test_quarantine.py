@@ -448,7 +448,7 @@ async def test_the_remote_engine_names_every_request_without_a_token(tmp_path: P
         without_token = {held.request_id for held in (await describe(worker.target)).assignments} - streaming
 
         async with site.expect_crash_reports(1):
-            server.child.kill()
+            server.crash_engine()
         await wait_for_failure(worker)
         assert set(site.named_requests(worker)) == without_token
         for request in requests:

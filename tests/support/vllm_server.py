@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -48,6 +49,11 @@ class VllmServer:
         server = replace(self, child=self.supervisor.spawn(self.child.spec))
         await server.wait_started()
         return server
+
+    def crash_engine(self) -> None:
+        """Kill only the engine's process, so that the server reports a crash before it exits."""
+        (core,) = (each for each in self.processes() if "EngineCore" in (each / "cmdline").read_text())
+        os.kill(int(core.name), signal.SIGKILL)
 
     def processes(self) -> list[Path]:
         """Return the `/proc` folders of the server's processes."""

@@ -265,7 +265,6 @@ async def test_behind_the_rust_front_end_only_an_engines_crash_blames_a_prompt(
             elif fault == "kill -9":
                 server.child.kill()
             else:
-                (core,) = (each for each in server.processes() if "EngineCore" in (each / "cmdline").read_text())
-                os.kill(int(core.name), signal.SIGKILL)
+                server.crash_engine()
             await polling.until(lambda: exits)
             assert driver.running_at_failure == ([run.assignment] if fault == "engine crash" else None)
