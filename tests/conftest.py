@@ -158,8 +158,8 @@ def s3_server(
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """List the tests that this machine could not run, so that a green run does not hide them."""
     skips = (report.longrepr for report in terminalreporter.stats.get("skipped", ()))
-    reasons = Counter(message.removeprefix("Skipped: ") for _path, _line, message in skips)
-    for reason, count in reasons.items():
+    counts = Counter(message.removeprefix("Skipped: ") for _path, _line, message in skips)
+    for reason, count in counts.items():
         if reason.startswith("unsupported here: "):
             terminalreporter.write_line(f"{reason} ({count})")
 

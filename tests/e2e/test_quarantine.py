@@ -430,7 +430,11 @@ class TestTwoVllmWorkers:
 
 @pytest.mark.vllm
 @pytest.mark.slow
-async def test_the_remote_engine_names_every_request_without_a_token(tmp_path: Path) -> None:
+async def test_the_remote_engine_names_every_request_without_a_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Held jobs do not read the server's error. So the server must stay until a health check has seen the crash.
+    monkeypatch.setenv("VLLM_KEEP_ALIVE_ON_ENGINE_DEATH", "1")
     model = write_random_model(tmp_path / "model")
     settings = {"engine_timeout_s": "900"}
     async with (

@@ -51,7 +51,7 @@ class VllmServer:
         return server
 
     def crash_engine(self) -> None:
-        """Kill only the engine's process, so that the server reports a crash before it exits."""
+        """Kill only the engine's process of a server with one rank."""
         (core,) = (each for each in self.processes() if "EngineCore" in (each / "cmdline").read_text())
         os.kill(int(core.name), signal.SIGKILL)
 

@@ -40,7 +40,7 @@ def register():
     execute = WorkerWrapperBase.execute_model
     hold = os.path.join(os.path.dirname(__file__), "hold")
     def execute_unless_held(worker, step):
-        # An empty step follows a job's release. Holding it would keep the next job from starting.
+        # vLLM runs a step without tokens after a job ends. Holding it would keep the next job from starting.
         while step.total_num_scheduled_tokens and os.path.exists(hold):
             time.sleep(0.01)
         return execute(worker, step)
