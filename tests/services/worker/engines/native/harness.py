@@ -21,8 +21,9 @@ from segue_worker.engines.base import (
     JobEnded,
     TokensGenerated,
 )
+from segue_worker.engines.native.attention.backend import StepState
 from segue_worker.engines.native.attention.kv_cache import KVCache
-from segue_worker.engines.native.attention.step import first_page
+from segue_worker.engines.native.attention.step import PageTables, TokenSpan, build_step, first_page
 from segue_worker.engines.native.model.load import LoadedModel, load
 from segue_worker.engines.native.runtime.loop import DeviceLoop
 from segue_worker.engines.paged.job import Job, JobPages
@@ -61,6 +62,16 @@ class ModelPair:
         logits = self.logits([*prompt, *output])[len(prompt) - 1 : -1]
         chosen = logits[torch.arange(len(output)), torch.tensor(list(output))]
         return float((logits.max(dim=1).values - chosen).max())
+
+
+@torch.inference_mode()
+def prefill_logits(model: LoadedModel, prompt: list[int]) -> torch.Tensor:
+    """Return the native engine's `[len(prompt), vocab]` logits from a single step."""
+    layout = model.identity.layout
+    kv = KVCache(layout, {group.name: 1 for group in layout.groups}, len(prompt), model.device)
+    tables = PageTables(layout, model.descriptor.windows, 1, len(prompt), len(prompt), model.device)
+    step = build_step(tables, [], [TokenSpan(0, 0, prompt, needs_logits=True)], model.dtype)
+    return model.logits(model.hidden(StepState(step, kv))).cpu()
 
 
 @dataclass

@@ -42,6 +42,18 @@ _LLAMA3 = {
 
 TOY_MODELS: dict[str, dict[str, Any]] = {
     "gemma3": {"model_type": "gemma3_text", **_MIXED, "final_logit_softcapping": 30.0},
+    "granite4": {
+        "model_type": "granitemoehybrid",
+        "layer_types": ["attention"] * 3,
+        "position_embedding_type": "rope",
+        "num_local_experts": 0,
+        "shared_intermediate_size": 64,
+        "mamba_n_heads": 6,  # transformers validates this even without Mamba layers.
+        "attention_multiplier": 0.2,
+        "embedding_multiplier": 3,
+        "residual_multiplier": 0.5,
+        "logits_scaling": 2,
+    },
     "llama": {"model_type": "llama", "head_dim": 16, "rope_scaling": _LLAMA3},
     "mistral": {"model_type": "mistral", "sliding_window": None, "head_dim": 16},
     "mistral-window": {"model_type": "mistral", "sliding_window": 64},

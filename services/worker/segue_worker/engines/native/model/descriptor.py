@@ -131,7 +131,6 @@ def describe(config: PreTrainedConfig, *, eos: tuple[int, ...] | None = None) ->
     heads = int(text_config.num_attention_heads)
     head_dim = int(getattr(text_config, "head_dim", None) or text_config.hidden_size // heads)
     ropes = _layer_ropes(text_config, family, layers)
-    scale_base = text_config.query_pre_attn_scalar if family.name == "gemma3" else head_dim
     return Descriptor(
         family=family.name,
         layers=layers,
@@ -144,7 +143,7 @@ def describe(config: PreTrainedConfig, *, eos: tuple[int, ...] | None = None) ->
         windows=_windows(text_config, family, layers, max_context),
         rope=ropes.index_by_layer,
         rope_kinds=ropes.kinds,
-        attention_scale=float(scale_base) ** -0.5,
+        attention_scale=_attention_scale(text_config, family, head_dim),
         attention_bias=bool(getattr(text_config, "attention_bias", False)),
         mlp_bias=bool(getattr(text_config, "mlp_bias", False)),
         qk_norm=family.qk_norm,
@@ -163,6 +162,14 @@ def token_ids(value: int | list[int] | None) -> tuple[int, ...]:
     if value is None:
         return ()
     return (int(value),) if isinstance(value, int) else tuple(int(item) for item in value)
+
+
+def _attention_scale(text_config: PreTrainedConfig, family: Family, head_dim: int) -> float:
+    """Return the factor by which attention multiplies the product of a query and a key."""
+    if family.name == "granite4":
+        return float(text_config.attention_multiplier)
+    scale_base = text_config.query_pre_attn_scalar if family.name == "gemma3" else head_dim
+    return float(float(scale_base) ** -0.5)
 
 
 def _max_context(text_config: PreTrainedConfig, family: Family) -> int:

@@ -42,6 +42,11 @@ class Family:
 
 
 _GEMMA3 = Family("gemma3", "layer_types", qk_norm=True, legacy_fingerprint=True)
+_GRANITE4 = Family(
+    "granite4",
+    "none",
+    extra_fields=("embedding_multiplier", "residual_multiplier", "logits_scaling", "shared_intermediate_size"),
+)
 _EXPERT_FIELDS = (
     "num_experts",
     "num_experts_per_tok",
@@ -54,6 +59,7 @@ _EXPERT_FIELDS = (
 FAMILIES: Mapping[str, Family] = {
     "gemma3": _GEMMA3,
     "gemma3_text": _GEMMA3,
+    "granitemoehybrid": _GRANITE4,  # Dense models have this type too, and only they are supported.
     "llama": Family("llama", "none", legacy_fingerprint=True),
     "mistral": Family("mistral", "all"),
     # transformers gives this type to a Mistral config that has `layer_types`.
@@ -98,6 +104,8 @@ def check_attention(config: PreTrainedConfig, family: Family) -> None:
     cap = getattr(config, "final_logit_softcapping", None)
     if cap is not None and family is not _GEMMA3:
         raise _unsupported(family, f"final_logit_softcapping={cap!r}")
+    if family is _GRANITE4:
+        _check_dense_granite(config)
     _check_layer_types(config, family)
 
 
@@ -120,6 +128,16 @@ def check_rope(config: PreTrainedConfig, parameters: Mapping[str, Any], family: 
             raise _unsupported(
                 family, f"{key}={top_level} but {parameters[key]} in its RoPE parameters", "Set both to the same value"
             )
+
+
+def _check_dense_granite(config: PreTrainedConfig) -> None:
+    """Refuse a Granite 4 that has Mamba layers, experts, or no RoPE."""
+    if "linear_attention" in config.layer_types:  # transformers renames the "mamba" of config.json to this.
+        raise _unsupported(_GRANITE4, "Mamba layers")
+    if config.num_local_experts != 0:
+        raise _unsupported(_GRANITE4, f"num_local_experts={config.num_local_experts!r}")
+    if config.position_embedding_type != "rope":
+        raise _unsupported(_GRANITE4, f"position_embedding_type={config.position_embedding_type!r}")
 
 
 def _check_layer_types(config: PreTrainedConfig, family: Family) -> None:

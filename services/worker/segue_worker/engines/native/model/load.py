@@ -69,6 +69,10 @@ class LoadedModel:
     def logits(self, hidden: Tensor) -> Tensor:
         """Turn `[tokens, hidden]` states in the model's dtype into float32 `[tokens, vocab]` logits."""
         logits: Tensor = self.head(hidden)
+        # transformers applies Granite's divisor and Gemma's cap outside the head.
+        divisor = self.descriptor.extras.get("logits_scaling")
+        if divisor is not None:
+            logits = logits / cast(float, divisor)
         cap = self.descriptor.final_softcap
         if cap is not None:
             logits = torch.tanh(logits / cap) * cap

@@ -35,6 +35,7 @@ UNDECLARED = {
 }
 OTHER_STRING = {
     "silu": "gelu",
+    "attention": "mamba",
     "gelu_pytorch_tanh": "silu",
     "full_attention": "sliding_attention",
     "sliding_attention": "full_attention",
@@ -79,6 +80,7 @@ def fingerprint(folder: Path) -> str | None:
 def logits(folder: Path) -> torch.Tensor:
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, ignore_mismatched_sizes=True)
     model.config.return_dict = True
+    model.config.output_router_logits = False  # It only adds a training loss, which fails in a model without experts.
     return model(TOKENS, use_cache=False).logits
 
 

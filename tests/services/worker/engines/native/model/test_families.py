@@ -14,7 +14,7 @@ from segue.models.errors import ModelFilesError, UnsupportedArchitectureError
 from segue_worker.engines.native.attention.backend import paged_attention
 from segue_worker.engines.native.model.families import FAMILIES
 from segue_worker.engines.native.model.load import inspect, load
-from tests.services.worker.engines.native.harness import Harness, ModelPair
+from tests.services.worker.engines.native.harness import Harness, ModelPair, prefill_logits
 from tests.services.worker.engines.native.toy_models import (
     LONGROPE_CONTEXT,
     SHAPE,
@@ -111,6 +111,29 @@ def test_unimplemented_features_are_refused_by_name(
 ) -> None:
     with pytest.raises(UnsupportedArchitectureError, match=named):
         inspect(write_config(tmp_path, SHAPE | fields | {"model_type": model_type}), "cpu")
+
+
+@pytest.mark.parametrize(
+    ("fields", "named"),
+    [
+        ({"layer_types": ["mamba", "attention", "mamba"]}, "Mamba layers"),
+        ({"layer_types": None}, "Mamba layers"),
+        ({"num_local_experts": 8}, "num_local_experts=8"),
+        ({"position_embedding_type": "nope"}, "position_embedding_type='nope'"),
+        ({"position_embedding_type": None}, "position_embedding_type=None"),
+    ],
+)
+def test_only_the_dense_granite_is_accepted(tmp_path: Path, fields: dict[str, Any], named: str) -> None:
+    with pytest.raises(UnsupportedArchitectureError, match=f"granite4 with {named} is not supported"):
+        inspect(write_config(tmp_path, SHAPE | TOY_MODELS["granite4"] | fields), "cpu")
+
+
+@pytest.mark.slow
+def test_granite_divides_its_logits_as_transformers_does(tmp_path: Path) -> None:
+    """Greedy tokens are the same without the division, so only the logits' values show it."""
+    pair = ModelPair.load(write_toy_model(tmp_path, "granite4"))
+    prompt = pair.prompt(20, seed=1)
+    assert torch.allclose(prefill_logits(pair.model, prompt), pair.logits(prompt), atol=TOLERANCE)
 
 
 @pytest.mark.parametrize("option", ["softcap", "s_aux"])

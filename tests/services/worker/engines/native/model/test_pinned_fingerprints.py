@@ -23,6 +23,7 @@ LLAMA3 = {
     "high_freq_factor": 4.0,
     "original_max_position_embeddings": 1024,
 }
+GRANITE = {"layer_types": ["attention"] * 8, "position_embedding_type": "rope", "num_local_experts": 0}
 PINNED = [
     ("llama", {}, "07219f361edb5012"),
     ("llama", {"rope_scaling": LLAMA3, "rope_theta": 500000, "tie_word_embeddings": True}, "a8dfbd61eb9e3c96"),
@@ -35,6 +36,7 @@ PINNED = [
     ("qwen3", {"rope_scaling": YARN | {"factor": None}}, "3570b0823c2e1803"),
     ("gemma3_text", {"sliding_window": 512, "final_logit_softcapping": 30.0}, "3147c28e46eb21de"),
     ("gemma3", {"text_config": SHAPE | {"rope_scaling": LINEAR, "sliding_window": 1024}}, "5af44bd2a6c3fef1"),
+    ("granitemoehybrid", GRANITE | {"attention_multiplier": 0.125, "logits_scaling": 4}, "c5144caea4737016"),
     ("mistral", {"sliding_window": None}, "c8016640f6e88b15"),
     ("mistral", {"sliding_window": 128}, "96e210a1fb9e9a14"),
     ("olmo2", {}, "e8a07f8202b4069c"),
