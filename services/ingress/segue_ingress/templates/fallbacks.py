@@ -104,7 +104,9 @@ def fit_messages(messages: Messages, supports: Abilities, call_format: CallForma
     if not supports.user_after_result:
         messages = _merge_user_into_result(messages)
 
-    # Moving the reasoning makes the content a list, so it comes last. The other rewrites expect a string.
+    # These make the content None or a list, so they come last. The other rewrites expect a string.
+    if not supports.empty_call_text:
+        messages = [_without_empty_call_text(message) for message in messages]
     if not supports.reasoning_field:
         messages = [reasoning_as_part(message) for message in messages]
     return messages
@@ -381,6 +383,11 @@ def _leading_system(messages: Messages) -> Messages:
 
 def _without_calls(message: TemplateData) -> TemplateData:
     return {key: value for key, value in message.items() if key != "tool_calls"}
+
+
+def _without_empty_call_text(message: TemplateData) -> TemplateData:
+    has_only_calls = "tool_calls" in message and not message["content"]
+    return message | {"content": None} if has_only_calls else message
 
 
 def _calls_only(calls: Sequence[TemplateData]) -> TemplateData:

@@ -28,6 +28,8 @@ from segue_ingress.templates.template_input import REASONING_KEYS, TemplateData,
 
 # Harmony is the format of gpt-oss. Its template prints any effort, but the models know only these.
 _HARMONY_EFFORTS = ("low", "medium", "high")
+# Likewise, Muse Glimmer's template prints any `reasoning_strength`.
+_STRENGTHS = ("low", "medium", "high", "xhigh")
 _SCHEMA = {"type": "object", "properties": {"x": {"type": "string", "description": "x"}}}
 _TOOL = {"type": "function", "function": {"name": "probe", "description": "probe-tool", "parameters": _SCHEMA}}
 _VALUE = "probe-value"  # The argument of every call, by which the call is found in the rendered text.
@@ -83,9 +85,12 @@ class Abilities:
         assistant_first: An assistant message before the first user message.
         without_user: A conversation with no user message.
         empty_messages: Messages without text.
+        empty_call_text: False if a message with only calls needs None as its content, because the template would write
+            an empty text message for "". Inkling's does that, whereas GLM's would print None as a word.
         image_roles: The roles in whose messages it writes one marker for each image.
         thinking_switch: The variable by which the template turns reasoning on and off, such as `enable_thinking`.
         efforts: The values of `reasoning_effort` that the template knows, in ascending order.
+        reads_strength: Whether the template takes the effort under the name `reasoning_strength`.
     """
 
     calls: bool
@@ -105,9 +110,11 @@ class Abilities:
     assistant_first: bool
     without_user: bool
     empty_messages: bool
+    empty_call_text: bool
     image_roles: frozenset[str]
     thinking_switch: str | None
     efforts: tuple[str, ...]
+    reads_strength: bool
 
 
 @dataclass(frozen=True)
@@ -209,9 +216,11 @@ class Probe:
             assistant_first=shows(ANSWER, USER) and shows(*tool_loop, ANSWER, USER),
             without_user=shows(SYSTEM, *tool_loop),
             empty_messages=self._accepts_empty_messages(SYSTEM, USER, *tool_loop, ANSWER),
+            empty_call_text=not (writes_calls and self._writes_empty_call_text()),
             image_roles=frozenset(image_roles),
-            thinking_switch=next((name for name in THINKING_SWITCHES if self._reads_switch(name)), None),
-            efforts=_HARMONY_EFFORTS if call_format is HARMONY else tuple(filter(self._knows_effort, EFFORTS)),
+            thinking_switch=next((name for name in THINKING_SWITCHES if self._reads(name, True, False)), None),
+            efforts=self._efforts(call_format),
+            reads_strength=self._reads_strength(),
         )
 
     def _call_styles(self) -> Iterator[Probe]:
@@ -277,6 +286,13 @@ class Probe:
         emptied = [message | {"content": ""} for message in self._messages(*kinds)]
         return self._accepts([*emptied, *self._messages(USER)]) or not self._shows(*kinds, USER)
 
+    def _writes_empty_call_text(self) -> bool:
+        """Return whether a message with only calls renders shorter with None as its content than with an empty text."""
+        question, call, result = self._messages(USER, CALL, RESULT)
+        with_empty = self._render([question, call, result])
+        with_none = self._render([question, call | {"content": None}, result])
+        return _VALUE in with_none and len(with_none) < len(with_empty)
+
     def _needs_reasoning_part(self) -> bool:
         """Return whether the template shows reasoning only if it is in a list of content parts."""
         _, answer = self._messages(USER, ANSWER)
@@ -288,10 +304,20 @@ class Probe:
         prints_the_list = in_part.count("thinking") > in_field.count("thinking")
         return _REASONING in in_part and _REASONING not in in_field and not prints_the_list
 
-    def _reads_switch(self, name: str) -> bool:
-        """Return whether a boolean variable changes the prompt."""
-        on, off = (self._render(self._messages(USER), **{name: value}) for value in (True, False))
-        return on != off
+    def _reads(self, name: str, *values: object) -> bool:
+        """Return whether the prompt differs between these values of a variable."""
+        prompts = {self._render(self._messages(USER), **{name: value}) for value in values}
+        return len(prompts) > 1
+
+    def _reads_strength(self) -> bool:
+        return self._reads("reasoning_strength", "low", "high")
+
+    def _efforts(self, call_format: CallFormat | None) -> tuple[str, ...]:
+        if call_format is HARMONY:
+            return _HARMONY_EFFORTS
+        if self._reads_strength():
+            return _STRENGTHS
+        return tuple(filter(self._knows_effort, EFFORTS))
 
     def _knows_effort(self, effort: str) -> bool:
         """Return whether the source names an effort and renders with it. Some templates silently ignore others."""

@@ -11,6 +11,7 @@ from typing import Any
 from segue_ingress.conversation.json_text import parse_json
 from segue_ingress.conversation.messages import Message, Tool, ToolCall
 from segue_ingress.errors import bad_request
+from segue_ingress.templates.broken_arguments import is_retracted, read_members, undo_retraction
 from segue_ingress.templates.control_tokens import ControlTokens
 
 TemplateData = dict[str, Any]
@@ -35,8 +36,8 @@ class TemplateInput:
         control_tokens: The tokens to escape.
         short_ids: Whether call ids must be nine letters or digits, as Mistral's templates demand.
         object_arguments: Whether to parse the arguments of calls. Otherwise they stay JSON text.
-        any_arguments: Whether the template takes arguments that are not an object. Otherwise such arguments become
-            `{"arguments": TEXT}`.
+        any_arguments: Whether the template takes arguments that are not an object. Otherwise `broken_arguments`
+            reads their keys and values, and text without keys becomes `{"arguments": TEXT}`.
     """
 
     def __init__(
@@ -81,12 +82,27 @@ class TemplateInput:
         return value
 
     def _call(self, call: ToolCall) -> TemplateData:
-        self._count(sum(map(call.arguments.count, ",[{")))  # This bounds the number of values before they are parsed.
-        arguments = _parse_arguments(call.arguments) if self._object_arguments else call.arguments.strip() or "{}"
-        if not (self._any_arguments or isinstance(arguments, dict)):
-            arguments = {"arguments": call.arguments}
-        function = {"name": self._name(call.name), "arguments": self.value(arguments)}
+        function = {"name": self._name(call.name), "arguments": self.value(self._arguments(call.arguments))}
         return {"id": self._call_id(call.id), "type": "function", "function": function}
+
+    def _arguments(self, given: str) -> Any:
+        """Return a call's arguments in a form that the template takes, without escaping them."""
+        self._count(sum(map(given.count, ",[{")))  # This bounds the number of values before they are parsed.
+        text = given.strip() or "{}"
+        if is_retracted(text):
+            self._count_closing_brackets(text)
+            written = undo_retraction(text)
+            return written if self._object_arguments else json.dumps(written, ensure_ascii=False)
+
+        arguments = _parse_arguments(given) if self._object_arguments else text
+        if self._any_arguments or isinstance(arguments, dict):
+            return arguments
+        self._count_closing_brackets(text)
+        return read_members(text) or {"arguments": given}
+
+    def _count_closing_brackets(self, text: str) -> None:
+        """Bound the work of `broken_arguments`, since invalid JSON can close more brackets than it opens."""
+        self._count(sum(map(text.count, "]}")))
 
     def _call_id(self, call_id: str) -> str:
         if self._short_ids and not _MISTRAL_ID.fullmatch(call_id):
@@ -115,7 +131,9 @@ def reasoning_as_part(message: TemplateData) -> TemplateData:
     """Put a message's reasoning into its content, which is where the templates of Ministral 3 and Magistral look."""
     if "reasoning" not in message:
         return message
-    parts = [{"type": "thinking", "thinking": message["reasoning"]}, {"type": "text", "text": message["content"]}]
+    parts = [{"type": "thinking", "thinking": message["reasoning"]}]
+    if message["content"] is not None:
+        parts.append({"type": "text", "text": message["content"]})
     return message | {"content": parts}
 
 

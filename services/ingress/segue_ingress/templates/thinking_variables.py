@@ -1,7 +1,8 @@
 """Choose the template variables that turn a model's reasoning on or off.
 
 Templates disagree on these. Some read a boolean thinking switch, one of the `THINKING_SWITCHES` such as
-`enable_thinking`. Others read `reasoning_effort`, and know some of the `EFFORTS` from "none" to "max".
+`enable_thinking`. Others read `reasoning_effort`, and know some of the `EFFORTS` from "none" to "max". Muse
+Glimmer's reads the effort under the name `reasoning_strength`.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ def with_defaults(variables: Mapping[str, Any], defaults: Mapping[str, Any]) -> 
     if thinks is None:  # The request does not say.
         return {**defaults, **variables}
     kept = {name: value for name, value in defaults.items() if _thinks(name, value) in (None, thinks)}
+    if not thinks or variables.get("reasoning_effort") is not None:
+        kept.pop("reasoning_strength", None)  # It would take precedence over the request's effort.
     return {**kept, **variables}
 
 
@@ -53,4 +56,6 @@ def fit_variables(variables: Mapping[str, Any], abilities: Abilities) -> dict[st
         # `min` returns the first of equals, so the list is in descending order to let the higher effort win a tie.
         known = [name for name in reversed(abilities.efforts) if name != "none"] or [effort]
         fitted["reasoning_effort"] = min(known, key=lambda name: abs(EFFORTS.index(name) - EFFORTS.index(effort)))
+    if abilities.reads_strength and effort in EFFORTS:
+        fitted.setdefault("reasoning_strength", fitted["reasoning_effort"])
     return fitted
