@@ -115,3 +115,11 @@ async def test_removing_a_model_ends_its_held_requests_with_404(
         assert result.code == 0, result.output
         for response in (await held, await http.post(url, json=body)):
             assert (response.status_code, response.json()["error"]["code"]) == (404, "model_not_found")
+
+        # A new ingress cannot tell this catalog from that of a cluster whose first worker is still starting.
+        await restart(cluster.ingress)
+        for path, (question, _) in STREAMS.items():
+            for name in ({}, {"model": deployment.model}):
+                response = await http.post(f"{cluster.base_url}/{path}", json=question | name)
+                assert (response.status_code, response.headers["retry-after"]) == (503, "5")
+                assert response.json()["error"]["message"].startswith("No model has registered yet")

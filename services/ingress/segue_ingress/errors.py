@@ -82,6 +82,14 @@ def model_not_found(name: str, reason: str = "does not exist") -> ApiError:
     )
 
 
+def no_model_registered() -> ApiError:
+    message = (
+        "No model has registered yet. A worker registers its model once it has loaded it: try again shortly. "
+        "If this lasts, read the workers' logs."
+    )
+    return unavailable(message, retry_after_s=5.0, code="no_model_registered")
+
+
 def model_unusable(name: str, reason: str) -> ApiError:
     message = f"The tokenizer and chat template of the model `{abbreviate(name)}` cannot be loaded: {reason}."
     return ApiError(503, message, "service_unavailable_error", "model", "model_unusable", retry_after_s=5.0)

@@ -48,7 +48,8 @@ class ApiContext(HttpContext):
         """Return the named model. As in vLLM, a request may leave the name out if only one model is served.
 
         Raises:
-            ApiError: 404 if the model is not served, 503 if its tokenizer cannot be loaded, 400 if the name is needed.
+            ApiError: 404 if the model is not served, 400 if the name is needed, 503 if no model has registered yet or
+                the model's tokenizer cannot be loaded.
         """
         listed = await self._find_listed(name, exchange)
         return await self.directory.find(listed.name)
@@ -61,7 +62,7 @@ class ApiContext(HttpContext):
         and that worker publishes its bundle. If there is still no bundle at the deadline, the request counts as shed,
         which means refused for lack of workers.
         """
-        name = self._model_name(name)
+        name = await self._model_name(name)
         listed = await self._find_listed(name, exchange)
         try:
             return await self.directory.find(name)
@@ -81,13 +82,14 @@ class ApiContext(HttpContext):
 
     async def _find_listed(self, name: str | None, exchange: Exchange) -> ListedModel:
         """Resolve the name that the client sent, and note the model's own name for the log and the metrics."""
-        listed = await self.directory.find_listed(self._model_name(name))
+        listed = await self.directory.find_listed(await self._model_name(name))
         exchange.record.model = listed.name
         return listed
 
-    def _model_name(self, name: str | None) -> str:
+    async def _model_name(self, name: str | None) -> str:
         if name:
             return name
+        await self.directory.require_any_model()
         models = self.directory.list_models()
         if len(models) != 1:
             raise bad_request("Missing required parameter: 'model'.", "model", "missing_required_parameter")
@@ -127,10 +129,16 @@ class ApiContext(HttpContext):
         """Authenticate a request that has a prompt, and read its body. The returned tenant has the body's cache salt.
 
         Raises:
-            ApiError: As `authenticate` and `Exchange.read_json` do.
+            ApiError: As `authenticate` and `Exchange.read_json` do, or 503 if no model is named or listed.
         """
         tenant = self.authenticate(exchange, generates=generates)
-        body = await exchange.read_json(schema)
+        try:
+            body = await exchange.read_json(schema)
+        except ApiError as error:
+            # The Messages API always requires the name, but there is none to give before a model has registered.
+            if error.param == "model" and error.code == "missing_required_parameter":
+                await self.directory.require_any_model()
+            raise
         return tenant.with_cache_salt(body.cache_salt), body
 
     def find_tenant(self, request: Request) -> Tenant | None:

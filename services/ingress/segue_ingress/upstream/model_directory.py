@@ -3,6 +3,9 @@
 A bundle is usable only if the tokenizer in it has the same digest as the one that its workers use.
 
 A model stays listed when its workers are gone, so that a request for it can make an autoscaler start one.
+
+Until the first model is listed, any name may turn out to be right, so requests get a 503 that clients retry. From then
+on an unknown name gets a 404, even if the last model has been removed.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.startup import wait_for_dependency
 from segue.service.version import checked_response
-from segue_ingress.errors import model_not_found, model_unusable
+from segue_ingress.errors import model_not_found, model_unusable, no_model_registered
 from segue_ingress.tenants import Tenant
 from segue_ingress.tokenizing.token_cache import CacheScope
 from segue_ingress.tokenizing.tokenizer import ModelTokenizer
@@ -96,6 +99,7 @@ class ModelDirectory:
         self._tokenizers = tokenizers
         self._models: dict[str, ListedModel] = {}
         self._names = ModelNames({})
+        self._has_listed_a_model = False
         self._on_demand_lock = asyncio.Lock()
         self._last_refresh_at = 0.0
 
@@ -146,7 +150,7 @@ class ModelDirectory:
         """Return the model that has this name or alias, with the first of its bundles that can be used.
 
         Raises:
-            ApiError: 404 if the model is not served, 503 if none of its bundles can be loaded.
+            ApiError: As `find_listed` does, or 503 if none of the model's bundles can be loaded.
         """
         model = await self.find_listed(name)
         self._tokenizers.start_loading(model.bundles[0].digest)
@@ -200,19 +204,30 @@ class ModelDirectory:
         """Return a model without loading its tokenizer. If it is not listed yet, refresh the list first.
 
         Raises:
-            ApiError: 404 if the model is not served.
+            ApiError: 404 if the model is not served, or 503 if no model has registered yet.
         """
-        if self._names.resolve(name) is None:
-            async with self._on_demand_lock:
-                now = asyncio.get_running_loop().time()
-                may_refresh = now - self._last_refresh_at > _MIN_ON_DEMAND_INTERVAL_S
-                # Another request may have refreshed the list while this one waited for the lock.
-                if may_refresh and self._names.resolve(name) is None:
-                    await self._refresh()
+        await self._refresh_unless(lambda: self._names.resolve(name) is not None)
         served_name = self._names.resolve(name)
         if served_name is None:
-            raise model_not_found(name)
+            raise model_not_found(name) if self._has_listed_a_model else no_model_registered()
         return self._models[served_name]
+
+    async def require_any_model(self) -> None:
+        """Raise `ApiError` (503) if no model is listed, even after a refresh."""
+        await self._refresh_unless(lambda: bool(self._models))
+        if not self._models:
+            raise no_model_registered()
+
+    async def _refresh_unless(self, is_listed: Callable[[], bool]) -> None:
+        """Refresh the list for a request, unless it has the model that the request needs or is very recent."""
+        if is_listed():
+            return
+        async with self._on_demand_lock:
+            now = asyncio.get_running_loop().time()
+            may_refresh = now - self._last_refresh_at > _MIN_ON_DEMAND_INTERVAL_S
+            # Another request may have refreshed the list while this one waited for the lock.
+            if may_refresh and not is_listed():
+                await self._refresh()
 
     async def _refresh(self) -> None:
         """Fetch the model list, or keep the present one if the catalog is unavailable."""
@@ -229,7 +244,7 @@ class ModelDirectory:
             raise _CatalogUnavailableError(f"{error.code().name}: {error.details()}") from error
         finally:
             # The time is taken at the call's end. After a call that timed out, the requests that wait for the lock in
-            # `find_listed` would otherwise each find a refresh due, and make a slow call of their own.
+            # `_refresh_unless` would otherwise each find a refresh due, and make a slow call of their own.
             self._last_refresh_at = asyncio.get_running_loop().time()
         self._update(response)
 
@@ -265,6 +280,8 @@ class ModelDirectory:
 
         self._models = served
         self._names = names
+        if served:
+            self._has_listed_a_model = True
         self.on_models(served.keys())
         model_by_digest = {bundle.digest: model.name for model in served.values() for bundle in model.bundles}
         self._tokenizers.set_listed(model_by_digest)  # This loads new bundles, and unloads idle unlisted ones.
