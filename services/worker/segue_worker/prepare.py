@@ -19,7 +19,7 @@ from segue.models.errors import ModelError
 from segue.s3.settings import S3Config
 from segue.service.errors import StartError
 from segue.service.settings_loader import SettingsError, load
-from segue_worker.engines.native.model.families import require_family
+from segue_worker.engines.native.model.families import check_architecture
 from segue_worker.engines.vllm.factory import check_before_download
 from segue_worker.engines.vllm.serve_command import adopt_serve_command
 from segue_worker.models.source import open_model
@@ -68,8 +68,8 @@ def main() -> int:
             args.model,
             args.cache_dir,
             progress=_report,
-            # `require_family` rejects an architecture that the native engine does not implement.
-            check_model_type=require_family if args.engine == "native" else lambda _: None,
+            # `check_architecture` rejects an architecture that the native engine does not implement.
+            check_config=check_architecture if args.engine == "native" else lambda _: None,
             tokenizer=args.tokenizer,
             needs_weights=args.engine != "remote",
             store=_s3_config_from_aws_variables(),

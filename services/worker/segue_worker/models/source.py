@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from segue.models.errors import ModelFilesError, ModelMissingError, NoTokenizerError
 from segue.models.tokenizer_files import TOKENIZER
@@ -70,7 +71,7 @@ def open_model(
     model: str,
     cache_dir: Path,
     progress: Progress,
-    check_model_type: Callable[[str], object] = lambda _: None,
+    check_config: Callable[[Mapping[str, Any]], None] = lambda _: None,
     tokenizer: Path | None = None,
     *,
     needs_weights: bool = True,
@@ -83,7 +84,7 @@ def open_model(
     Args:
         model: A Hugging Face id (`owner/name[@revision]`), `s3://bucket/prefix`, a folder, or the test model "tiny".
         cache_dir: Where the test model, downloads from a bucket and links to those from the hub are kept.
-        check_model_type: Receives the config's `model_type`. An engine raises a `ModelError` from it to avoid
+        check_config: Receives the content of config.json. An engine raises a `ModelError` from it to avoid
             downloading weights that it cannot run.
         tokenizer: The operator's tokenizer.json. It is checked first, and the model then needs none of its own.
         needs_weights: If false, the model may lack the weights, and none are downloaded.
@@ -101,7 +102,7 @@ def open_model(
         model, cache_dir, progress, store=store, wait_s=wait_s, required=required, needs_weights=needs_weights
     )
 
-    _fetch_metadata(repository, check_model_type)
+    _fetch_metadata(repository, check_config)
     shards = repository.shards() if needs_weights else {}
     if not required <= repository.sizes.keys():
         raise NoTokenizerError(model)
@@ -189,7 +190,7 @@ def _build_tiny(folder: Path) -> None:
     write_tiny(folder)
 
 
-def _fetch_metadata(repository: Repository, check_model_type: Callable[[str], object]) -> None:
+def _fetch_metadata(repository: Repository, check_config: Callable[[Mapping[str, Any]], None]) -> None:
     if CONFIG not in repository.sizes:
         raise ModelFilesError(
             f"model '{repository.name}' has no {CONFIG}",
@@ -197,7 +198,7 @@ def _fetch_metadata(repository: Repository, check_model_type: Callable[[str], ob
         )
     repository.fetch(CONFIG)
     with suppress(ValueError, LookupError, TypeError):  # The engine explains an invalid config.
-        check_model_type(str(json.loads((repository.folder / CONFIG).read_bytes())["model_type"]))
+        check_config(json.loads((repository.folder / CONFIG).read_bytes()))
     for name in METADATA_FILES:
         if name in repository.sizes:
             repository.fetch(name)

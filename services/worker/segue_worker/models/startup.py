@@ -7,10 +7,10 @@ function raises `ModelError` if the model is unusable, or its source stays unava
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from segue.s3.settings import to_s3_config
 from segue.service.startup import startup_phase
@@ -23,11 +23,11 @@ T = TypeVar("T")
 
 
 async def fetch_metadata(
-    settings: WorkerSettings, check_model_type: Callable[[str], object] = lambda _: None
+    settings: WorkerSettings, check_config: Callable[[Mapping[str, Any]], None] = lambda _: None
 ) -> ModelFolder:
     """Fetch the configuration and tokenizer of the configured model, and check that its weights fit the disk.
 
-    `check_model_type` receives the configuration's `model_type`, and may raise to reject the model.
+    `check_config` receives the content of config.json, and may raise to reject the model.
     """
     # The weights share `disk_limit_bytes` with the SSD tier.
     ssd_tier_bytes = settings.chunk_dir_cap if settings.chunk_dir else 0
@@ -36,7 +36,7 @@ async def fetch_metadata(
         settings.model,
         settings.cache_dir.expanduser(),
         progress_logger(),
-        check_model_type=check_model_type,
+        check_config=check_config,
         tokenizer=settings.tokenizer,
         needs_weights=settings.engine != "remote",
         store=to_s3_config(settings),

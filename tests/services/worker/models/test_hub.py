@@ -180,9 +180,19 @@ async def test_unreachable_hub_is_one_line(hub: Hub, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.long
+async def test_a_granite_with_mamba_layers_fails_before_weights_are_downloaded(hub: Hub) -> None:
+    hub.files["config.json"] = b'{"model_type": "granitemoehybrid"}'  # By default, all its layers are Mamba layers.
+    with pytest.raises(ModelUnavailableError, match=r"Mamba layers.*make up ENGINE=vllm"):
+        await download(hub)
+    assert set(hub.requested) == {"info", "config.json"}
+
+
+@pytest.mark.long
 async def test_unusable_models_fail_before_weights_are_downloaded(hub: Hub) -> None:
     hub.files["config.json"] = b'{"model_type": "gpt2"}'
-    with pytest.raises(ModelUnavailableError, match="gemma3, llama, mistral, olmo2, phi3, qwen2, qwen3"):
+    with pytest.raises(
+        ModelUnavailableError, match=r"gemma3, granite4, llama, mistral, olmo2, phi3, qwen2, qwen3.*ENGINE=vllm"
+    ):
         await download(hub)
     assert set(hub.requested) == {"info", "config.json"}
 

@@ -76,14 +76,15 @@ def test_an_incomplete_folder_names_the_missing_file(tmp_path: Path) -> None:
 
 
 def test_an_unsupported_architecture_is_explained(tmp_path: Path) -> None:
+    families = "gemma3, granite4, llama, mistral, olmo2, phi3, qwen2, qwen3"
     write_tiny(tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
     for model_type in ("gpt2", "no-such-architecture"):
         (tmp_path / "config.json").write_text(json.dumps(config | {"model_type": model_type}))
-        with pytest.raises(UnsupportedArchitectureError, match=r"gemma3, llama, mistral, olmo2, phi3, qwen2, qwen3"):
+        with pytest.raises(UnsupportedArchitectureError, match=f"{families}.*--engine vllm"):
             inspect(tmp_path, "cpu")
     (tmp_path / "config.json").write_text(json.dumps(config | {"attn_logit_softcapping": 50.0}))
-    with pytest.raises(UnsupportedArchitectureError, match="attn_logit_softcapping"):
+    with pytest.raises(UnsupportedArchitectureError, match=r"attn_logit_softcapping.*--engine vllm"):
         inspect(tmp_path, "cpu")
 
 

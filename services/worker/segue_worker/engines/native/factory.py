@@ -24,7 +24,7 @@ from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.native.attention.kv_cache import KVCache, split_budget
 from segue_worker.engines.native.device import choose_device, choose_kv_cache_bytes, explain_cuda_errors
 from segue_worker.engines.native.engine import NativeEngine
-from segue_worker.engines.native.model.families import require_family
+from segue_worker.engines.native.model.families import check_architecture
 from segue_worker.engines.native.model.load import LoadedModel, load
 from segue_worker.models.content import weights_hash
 from segue_worker.models.startup import fetch_metadata, fetch_weights
@@ -57,7 +57,7 @@ async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
     loader = ThreadPoolExecutor(1, thread_name_prefix="load")
     try:
         device = await asyncio.wrap_future(loader.submit(choose_device, settings.device))
-        folder = await fetch_weights(await fetch_metadata(settings, check_model_type=require_family))
+        folder = await fetch_weights(await fetch_metadata(settings, check_config=check_architecture))
         with startup_phase("load weights"):
             model = await asyncio.wrap_future(loader.submit(_load_model, settings, folder, device))
         kv = await asyncio.wrap_future(loader.submit(allocate_kv_cache, settings, model))

@@ -73,6 +73,9 @@ FAMILIES: Mapping[str, Family] = {
 }
 """The supported families, by transformers `model_type`."""
 
+USE_VLLM = "Use the vLLM engine, with `--engine vllm` or `make up ENGINE=vllm` (docs/vllm.md)"
+"""The remedy for a model that the native engine does not implement."""
+
 _UNSUPPORTED_FIELDS = (
     "attn_logit_softcapping",
     "use_bidirectional_attention",
@@ -84,11 +87,21 @@ _UNSUPPORTED_FIELDS = (
 def require_family(model_type: str) -> Family:
     """Return the family of a transformers `model_type`, or raise `UnsupportedArchitectureError`."""
     if model_type not in FAMILIES:
+        names = ", ".join(sorted({family.name for family in FAMILIES.values()}))
         raise UnsupportedArchitectureError(
-            f"architecture {model_type!r} is not supported",
-            f"Supported families: {', '.join(sorted({family.name for family in FAMILIES.values()}))}",
+            f"architecture {model_type!r} is not supported by the native engine, whose families are {names}", USE_VLLM
         )
     return FAMILIES[model_type]
+
+
+def check_architecture(fields: Mapping[str, Any]) -> None:
+    """Raise `UnsupportedArchitectureError` if the fields of a config.json describe an unsupported architecture.
+
+    This runs before the weights are downloaded, and does without transformers, whose import takes seconds.
+    """
+    family = require_family(str(fields["model_type"]))
+    if family is _GRANITE4:
+        _check_dense_granite(fields)
 
 
 def check_attention(config: PreTrainedConfig, family: Family) -> None:
@@ -105,7 +118,7 @@ def check_attention(config: PreTrainedConfig, family: Family) -> None:
     if cap is not None and family is not _GEMMA3:
         raise _unsupported(family, f"final_logit_softcapping={cap!r}")
     if family is _GRANITE4:
-        _check_dense_granite(config)
+        _check_dense_granite(config.to_dict())
     _check_layer_types(config, family)
 
 
@@ -113,7 +126,8 @@ def check_rope(config: PreTrainedConfig, parameters: Mapping[str, Any], family: 
     """Raise `UnsupportedArchitectureError` unless the family can be served with these RoPE parameters."""
     rope_type = parameters["rope_type"]
     if rope_type not in family.rope_types:
-        raise _unsupported(family, f"rope_type={rope_type!r}", f"Supported types: {', '.join(family.rope_types)}")
+        remedy = f"{USE_VLLM}, or one of these types: {', '.join(family.rope_types)}"
+        raise _unsupported(family, f"rope_type={rope_type!r}", remedy)
 
     fraction = parameters.get("partial_rotary_factor")
     supports_partial_rotary = family.partial_rotary or rope_type == "proportional"
@@ -130,14 +144,15 @@ def check_rope(config: PreTrainedConfig, parameters: Mapping[str, Any], family: 
             )
 
 
-def _check_dense_granite(config: PreTrainedConfig) -> None:
-    """Refuse a Granite 4 that has Mamba layers, experts, or no RoPE."""
-    if "linear_attention" in config.layer_types:  # transformers renames the "mamba" of config.json to this.
+def _check_dense_granite(fields: Mapping[str, Any]) -> None:
+    """Refuse a Granite 4 that has Mamba layers, experts, or no RoPE, as it does if these config fields are missing."""
+    layer_types = fields.get("layer_types") or fields.get("layers_block_type") or ["mamba"]
+    if "mamba" in layer_types or "linear_attention" in layer_types:  # transformers renames the first to the second.
         raise _unsupported(_GRANITE4, "Mamba layers")
-    if config.num_local_experts != 0:
-        raise _unsupported(_GRANITE4, f"num_local_experts={config.num_local_experts!r}")
-    if config.position_embedding_type != "rope":
-        raise _unsupported(_GRANITE4, f"position_embedding_type={config.position_embedding_type!r}")
+    for field, supported in (("num_local_experts", 0), ("position_embedding_type", "rope")):
+        value = fields.get(field)
+        if value != supported:
+            raise _unsupported(_GRANITE4, f"{field}={value!r}")
 
 
 def _check_layer_types(config: PreTrainedConfig, family: Family) -> None:
@@ -155,7 +170,5 @@ def _check_layer_types(config: PreTrainedConfig, family: Family) -> None:
             raise _unsupported(family, f"{layer_type!r} in layer_types and sliding_window={window!r}")
 
 
-def _unsupported(
-    family: Family, feature: str, remedy: str = "Use a checkpoint without it"
-) -> UnsupportedArchitectureError:
-    return UnsupportedArchitectureError(f"{family.name} with {feature} is not supported", remedy)
+def _unsupported(family: Family, feature: str, remedy: str = USE_VLLM) -> UnsupportedArchitectureError:
+    return UnsupportedArchitectureError(f"{family.name} with {feature} is not supported by the native engine", remedy)

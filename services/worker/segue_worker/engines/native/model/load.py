@@ -24,7 +24,7 @@ from segue.models.errors import (
 )
 from segue_worker.engines.native.attention.backend import ATTENTION, RECIPE, StepState, register
 from segue_worker.engines.native.model.descriptor import Descriptor, describe, token_ids
-from segue_worker.engines.native.model.families import require_family
+from segue_worker.engines.native.model.families import USE_VLLM, require_family
 from segue_worker.engines.native.model.identity import ModelIdentity, identify
 from segue_worker.engines.native.model.linear import check_quantization, pack_linear_layers, suits_float16
 from segue_worker.models.content import unused_weights, weights_identity
@@ -142,8 +142,7 @@ def inspect(
     descriptor = describe(config, eos=eos)
     if getattr(config, "quantization_config", None) is not None:
         raise UnsupportedArchitectureError(
-            f"{folder} holds quantized weights",
-            "Use an unquantized checkpoint, or the vLLM engine",
+            f"{folder} holds quantized weights", f"{USE_VLLM}, or an unquantized checkpoint"
         )
 
     target = resolve_device(device)
