@@ -11,7 +11,7 @@ from pathlib import Path
 
 from segue_cli.embedded.state import user_cache
 
-DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
+DEFAULT_MODEL = "ibm-granite/granite-4.0-350m"
 """The hub id that `segue up` serves unless another model is given."""
 
 DEMO_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -34,6 +34,12 @@ LOCAL_TIERS = Group("RAM and SSD tiers")
 OBJECT_STORE = Group("Object store")
 TRANSFER = Group("Restore and checkpoint")
 
+CPU_KV_BYTES = 1 << 30
+"""The native engine's KV cache on a CPU, unless `kv_cache_bytes` is set.
+
+It holds 18,720 tokens of the default model. With all 32,768, two workers would not fit into 8 GB of RAM.
+"""
+
 _MACHINE_MEMORY_DIVISOR = 16
 """Without a memory limit, a worker takes 1/16 of the memory, so that the workers of eight GPUs take half."""
 # A name with an optional final asterisk, or an asterisk alone. The ranges are printable ASCII without space and "*".
@@ -73,7 +79,7 @@ class WorkerSettings(ServiceSettings):
         "or echo, which only repeats the prompt",
     )
     model: Annotated[str, MODEL] = Field(
-        "HuggingFaceTB/SmolLM2-360M-Instruct",
+        "ibm-granite/granite-4.0-350m",
         description="Hugging Face id as OWNER/NAME[@REVISION], s3://BUCKET/PREFIX at s3_endpoint, model folder, "
         "or tiny (a test model)",
     )

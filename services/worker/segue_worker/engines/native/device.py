@@ -12,10 +12,7 @@ from segue.service.errors import StartError
 from segue_worker.engines.gpu_warnings import warn_of_unused_gpu
 from segue_worker.engines.native.copies import CUDA_SCRATCH_BYTES
 from segue_worker.engines.native.model.load import resolve_device
-from segue_worker.settings import WorkerSettings
-
-CPU_KV_BYTES = 1 << 30
-"""Holds 13,104 tokens of the default model in float32; its context length is 8,192."""
+from segue_worker.settings import CPU_KV_BYTES, WorkerSettings
 
 _DRIVER_REMEDY = "check the NVIDIA driver and the PyTorch build, or use --device cpu"
 _MEMORY_REMEDY = "free GPU memory, run fewer workers or a smaller model, or use --device cpu"

@@ -94,11 +94,12 @@ def test_automatic_dtype(monkeypatch: pytest.MonkeyPatch, stored: torch.dtype | 
         assert resolve_dtype("float32", CUDA, stored) == "float32"
 
 
-def test_default_kv_cache_holds_the_default_models_context() -> None:
+def test_default_kv_cache_holds_the_documented_context_of_the_default_model() -> None:
     settings = WorkerSettings()
-    assert settings.model == "HuggingFaceTB/SmolLM2-360M-Instruct", "update the shape below"
-    config = LlamaConfig(hidden_size=960, num_hidden_layers=32, num_attention_heads=15, num_key_value_heads=5)
-    assert choose_kv_cache_bytes(settings, CPU) >= 1.5 * 8192 * describe(config).layout("float32").bytes_per_token
+    assert settings.model == "ibm-granite/granite-4.0-350m", "update the shape below"
+    config = LlamaConfig(hidden_size=1024, num_hidden_layers=28, num_attention_heads=16, num_key_value_heads=4)
+    page_bytes = settings.page_size * describe(config).layout("float32").bytes_per_token
+    assert choose_kv_cache_bytes(settings, CPU) // page_bytes * settings.page_size == 18_720
 
 
 def test_gpu_kv_cache_fits_the_workers_share(monkeypatch: pytest.MonkeyPatch) -> None:
