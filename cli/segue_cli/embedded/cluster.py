@@ -33,6 +33,7 @@ from segue.service.transport import IGNORE_PROXY, Transport
 from segue_cli.embedded.binaries import BinaryNotFoundError, ensure
 from segue_cli.embedded.children import Child, ChildFailedError, Sink, Supervisor
 from segue_cli.embedded.etcd import ETCD, EtcdServer
+from segue_cli.embedded.memory import NotEnoughMemoryError, check_workers_fit
 from segue_cli.embedded.minio import MINIO, MinioServer
 from segue_cli.embedded.model_options import settings_by_model
 from segue_cli.embedded.models import (
@@ -72,6 +73,7 @@ START_ERRORS = (
     HostError,
     ModelUnavailableError,
     NoFreePortError,
+    NotEnoughMemoryError,
     PortTakenError,
     StateFolderError,
     WaitTimeoutError,
@@ -311,6 +313,11 @@ class Cluster:
         """
         disk_budget_bytes = await asyncio.to_thread(cache_budget_bytes, self.spec.state, len(self.spec.gpus))
         await self._start_stores_and_fetch_models()
+        if self.spec.engine == "native" and self.spec.device == "cpu":
+            folders = self.model_folders.values()
+            await asyncio.to_thread(
+                check_workers_fit, folders, self.spec.workers, self.spec.worker_settings, host_memory_bytes()
+            )
 
         # An earlier run may have had more workers, whose SSD tiers would now waste space. They are emptied only after
         # the models have been found, so that a mistyped command deletes nothing.
