@@ -63,7 +63,7 @@ from segue.service.access import Role
 from segue.service.malloc import TRANSFER_BUFFER_BYTES, keep_freed_memory
 from segue_cli.demo.scenario import demo_text
 from segue_cli.embedded.cluster import ClusterSpec
-from segue_cli.embedded.models import DEMO_MODEL
+from segue_cli.embedded.models import SMALL_MODEL
 from tests.support.otlp import otlp_receiver
 from tests.support.vision_models import VISION_FAMILIES
 
@@ -139,7 +139,7 @@ def write_model(folder: Path, *, vision: bool) -> Path:
     """Write a model folder without weights."""
     folder.mkdir()
     for name in ("config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"):
-        shutil.copyfile(hf_hub_download(DEMO_MODEL, name), folder / name)
+        shutil.copyfile(hf_hub_download(SMALL_MODEL, name), folder / name)
     if vision:
         tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
         tokenizer.add_special_tokens(list(VISION.tokens.values()))

@@ -21,7 +21,7 @@ import numpy as np
 from benchmarks.support.report import format_spread, print_table, spread, write_report
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
-from segue_cli.embedded.models import DEMO_MODEL, default_cache
+from segue_cli.embedded.models import SMALL_MODEL, default_cache
 from segue_worker.engines.base import CheckpointRange
 from segue_worker.models.source import resolve
 from tests.services.worker.exactness.model_worker import ModelWorker, run_worker
@@ -74,7 +74,7 @@ async def measure(folder: Path, args: argparse.Namespace) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--model", default=DEMO_MODEL)
+    parser.add_argument("--model", default=SMALL_MODEL)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--lanes", type=int, default=2)
     parser.add_argument("--prompt-tokens", type=int, default=260)

@@ -29,7 +29,7 @@ from benchmarks.support.fleets import NODES, Fleet, segue_fleet, vllm_fleet
 from benchmarks.support.report import earlier_systems, format_spread, print_table, progress, save_report, spread
 from benchmarks.support.servers import log_file
 from benchmarks.support.streams import Client, Stream, http_client
-from segue_cli.embedded.models import DEMO_MODEL, default_cache, served_name
+from segue_cli.embedded.models import SMALL_MODEL, default_cache, served_name
 from segue_worker.models.source import resolve
 from tests.support.engines import vllm_settings
 from tests.support.prompts import PromptGenerator
@@ -55,7 +55,7 @@ Results = dict[str, dict[str, list[Summary]]]
 class Settings:
     """The workload and each node's resources. Each field is a flag. Steps are counted per agent."""
 
-    model: str = DEMO_MODEL
+    model: str = SMALL_MODEL
     threads: int = 1
     kv_cache_bytes: str = "224MiB"  # 5,100 tokens of SmolLM2-135M.
     ram_bytes: str = "512MiB"

@@ -31,7 +31,7 @@ from benchmarks.support.streams import TIMEOUT_S, Client, decode_rate, http_clie
 from segue_cli.demo.worker_metrics import wait_until_idle
 from segue_cli.embedded.children import Child, Supervisor
 from segue_cli.embedded.cluster import WorkerHandle
-from segue_cli.embedded.models import DEMO_MODEL, default_cache, served_name
+from segue_cli.embedded.models import SMALL_MODEL, default_cache, served_name
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.ports import free_ports
 from segue_worker.models.source import resolve
@@ -61,7 +61,7 @@ Results = dict[str, dict[str, Any]]
 class Settings:
     """The workload and the peers' options. Each field is also a flag."""
 
-    model: str = DEMO_MODEL
+    model: str = SMALL_MODEL
     threads: int = 2
     rounds: int = 3
     long_tokens: int = 2_000

@@ -43,7 +43,7 @@ from benchmarks.support.report import earlier_systems, format_spread, print_tabl
 from benchmarks.support.servers import log_file
 from benchmarks.support.streams import http_client
 from segue_cli.embedded.children import Sink
-from segue_cli.embedded.models import DEMO_MODEL, default_cache, served_name
+from segue_cli.embedded.models import SMALL_MODEL, default_cache, served_name
 from segue_cli.embedded.polling import poll
 from segue_worker.models.source import resolve
 from tests.support.engines import vllm_settings
@@ -87,7 +87,7 @@ Results = dict[str, dict[str, dict[str, Run]]]
 class Settings:
     """The workload and each node's resources. Each field is a flag. Tokens are counted per answer."""
 
-    model: str = DEMO_MODEL
+    model: str = SMALL_MODEL
     threads: int = 1
     kv_cache_bytes: str = "256MiB"
     ram_bytes: str = "512MiB"

@@ -48,7 +48,7 @@ from benchmarks.support.report import earlier_systems, format_spread, progress, 
 from benchmarks.support.servers import log_file
 from benchmarks.support.streams import http_client
 from segue_cli.embedded.cluster import ClusterSpec
-from segue_cli.embedded.models import DEMO_MODEL
+from segue_cli.embedded.models import SMALL_MODEL
 from tests.support.engines import vllm_settings
 
 DRAIN = Scenario(Fault.DRAIN)
@@ -139,7 +139,7 @@ async def start_run(name: str, number: int, http: httpx2.AsyncClient, stack: Asy
         settings["standby_min_tokens"] = str(STANDBY_MIN_TOKENS)
     if scenario.shape is None:
         settings |= vllm_settings() | _VLLM_SETTINGS
-        spec = ClusterSpec(state, (DEMO_MODEL,), device="cpu", engine="vllm", worker_settings=settings, restart=False)
+        spec = ClusterSpec(state, (SMALL_MODEL,), device="cpu", engine="vllm", worker_settings=settings, restart=False)
     else:
         spec = gpu_speed_spec(
             state,

@@ -28,7 +28,7 @@ from segue.service.machine import usable_cores
 from segue_cli.demo.admin_client import read_metric
 from segue_cli.demo.worker_metrics import wait_until_idle
 from segue_cli.embedded.children import Supervisor
-from segue_cli.embedded.models import DEMO_MODEL
+from segue_cli.embedded.models import SMALL_MODEL
 from segue_cli.embedded.ports import free_ports
 from segue_worker.settings import WorkerSettings
 from tests.support.deployment import Deployment, deploy
@@ -165,7 +165,7 @@ def show(results: dict[str, Any]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", default=DEMO_MODEL)
+    parser.add_argument("--model", default=SMALL_MODEL)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--streams", type=int, nargs="+", default=[1, 8], help="batch sizes")
     parser.add_argument("--output-tokens", type=int, default=64)

@@ -18,7 +18,7 @@ from segue.s3.settings import S3Config
 from segue.secrets.api_keys import generate_key
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.cluster import WorkerHandle
-from segue_cli.embedded.models import DEMO_MODEL, default_cache, prepare
+from segue_cli.embedded.models import SMALL_MODEL, default_cache, prepare
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.agents.models import Model
 from tests.e2e.support import print_log
@@ -112,7 +112,7 @@ class ScriptedCluster:
 @asynccontextmanager
 async def scripted_cluster(model: Model, folder: Path, workers: int = 2) -> AsyncIterator[ScriptedCluster]:
     """Run a cluster that requires `KEY`. Its model has SmolLM2's vocabulary, so that prompts have realistic lengths."""
-    vocabulary = await prepare(DEMO_MODEL, default_cache(), lambda _step, _fraction: None) / "tokenizer.json"
+    vocabulary = await prepare(SMALL_MODEL, default_cache(), lambda _step, _fraction: None) / "tokenizer.json"
     model_folder = model.write_folder(folder / model.family, vocabulary)
     (folder / "keys.json").write_text(json.dumps({"keys": {KEY: DEFAULT_TENANT}}))
     if model.images:

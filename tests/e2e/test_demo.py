@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from segue_cli.embedded.etcd import find_etcd
+from segue_cli.embedded.models import SMALL_MODEL
 from tests.e2e.support import SEGUE
 from tests.services.worker.engines.native.gemma_gguf import write_trained_gemma
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS
@@ -66,6 +67,7 @@ async def test_demo_passes(tmp_path: Path, soak: bool) -> None:
     assert "retry after a cancel" in result.stderr and "occupied pages" in result.stderr
     if soak:
         assert_cases_and_quantities(report)
+        assert report["turns"][-2]["name"] == "kill -9 in a tool call"
 
 
 @pytest.mark.slow
@@ -87,6 +89,7 @@ async def test_demo_passes_on_a_trained_gemma(tmp_path: Path) -> None:
 @pytest.mark.timeout(1_800)
 async def test_demo_passes_on_vllm(tmp_path: Path) -> None:
     flags = ["--engine", "vllm", "--vllm-python", VLLM_PYTHON, "--device", DEVICE, "--report", str(tmp_path)]
+    flags += ["--model", SMALL_MODEL]
     relaxed = {"WORKER": RELAXED_WORKER_SETTINGS, "ROUTER": RELAXED_ROUTER_SETTINGS}
     env = {f"SEGUE_{service}_{name.upper()}": value for service in relaxed for name, value in relaxed[service].items()}
     env["SEGUE_WORKER_ENGINE_TIMEOUT_S"] = vllm_settings()["engine_timeout_s"]
@@ -97,5 +100,6 @@ async def test_demo_passes_on_vllm(tmp_path: Path) -> None:
     assert {turn["tier"] for turn in report["turns"]} == {"none", "gpu", "ssd", "object"}
     assert_cases_and_quantities(report)
     assert eviction_reasons(report) == {"unknown"}
+    assert report["turns"][-2]["name"] == "kill -9 in mid-stream", "this model calls no tools"
     assert_survived_the_crash(report)
     assert "starting vLLM" in (tmp_path / "demo-vllm.log").read_text()

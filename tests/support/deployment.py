@@ -16,7 +16,7 @@ from segue_cli.demo.admin_client import AdminClient, describe
 from segue_cli.demo.api_client import ApiClient
 from segue_cli.embedded.children import Sink
 from segue_cli.embedded.cluster import Cluster, ClusterSpec, EngineName, run_cluster
-from segue_cli.embedded.models import DEMO_MODEL
+from segue_cli.embedded.models import SMALL_MODEL
 from segue_cli.embedded.remote import find_server
 from tests.support.engines import DEVICE, vllm_settings
 from tests.support.otlp import OtlpReceiver, otlp_receiver
@@ -91,7 +91,7 @@ class Deployment:
 
 @asynccontextmanager
 async def deploy(
-    model: str = DEMO_MODEL,
+    model: str = SMALL_MODEL,
     *,
     state: Path | None = None,
     engine: EngineName = "native",

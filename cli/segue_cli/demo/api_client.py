@@ -10,8 +10,8 @@ import json
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 import httpx2
 from pydantic import BaseModel
@@ -25,7 +25,7 @@ _RECONNECT_INTERVAL_S = 0.5
 _TOKEN_IDS_HEADER = {"x-segue-token-ids": "1"}  # It adds the token ids to the response's `segue` object.
 
 DeltaCallback = Callable[[int], Awaitable[None]]
-"""Awaited after each text delta with the number of deltas so far. A delta holds at least one token."""
+"""Awaited after each delta of text or of a tool call, with their number so far. A delta holds at least one token."""
 
 
 class TierShare(BaseModel):
@@ -73,6 +73,13 @@ class Served(BaseModel):
     attempt_details: list[AttemptDetail] = []
 
 
+class ToolCall(NamedTuple):
+    """A call of a function, with its arguments as JSON text."""
+
+    name: str
+    arguments: str
+
+
 class StreamBrokenError(RuntimeError):
     """A request was refused, or its stream ended with an error or without `[DONE]`."""
 
@@ -82,11 +89,12 @@ class Answer:
     """A completed stream, with latencies as the client measured them.
 
     Attributes:
-        ttft_ms: Time from sending the request to the first text delta.
+        ttft_ms: Time from sending the request to the first delta of text or of a tool call.
         max_gap_ms: Longest gap between two deltas.
         tokens_per_s: Decode rate after the first delta.
         sampling: The request's sampling parameters. None means greedy decoding.
         served: The response's `segue` object.
+        calls: The tool calls, each joined from its deltas.
     """
 
     text: str
@@ -96,6 +104,7 @@ class Answer:
     tokens_per_s: float
     sampling: Mapping[str, object] | None
     served: Served
+    calls: tuple[ToolCall, ...] = ()
 
     @classmethod
     def measure(
@@ -196,6 +205,18 @@ class ApiClient:
         """Generate the next chat turn greedily."""
         return await self._stream("/chat/completions", {"messages": messages, "max_tokens": max_tokens})
 
+    async def chat_with_tool(
+        self, question: str, function: Mapping[str, object], max_tokens: int, on_delta: DeltaCallback | None = None
+    ) -> Answer:
+        """Answer a question greedily, and leave it to the model whether to call the function."""
+        fields = {
+            "messages": [{"role": "user", "content": question}],
+            "tools": [{"type": "function", "function": function}],
+            "tool_choice": "auto",
+            "max_tokens": max_tokens,
+        }
+        return await self._stream("/chat/completions", fields, on_delta=on_delta)
+
     async def complete(
         self,
         prompt: Sequence[int],
@@ -269,7 +290,7 @@ class ApiClient:
         sampling: Mapping[str, object] | None = None,
         on_delta: DeltaCallback | None = None,
     ) -> Answer:
-        """Stream a completion or a chat completion, and time the arrival of each text delta."""
+        """Stream a completion or a chat completion, and time the arrival of each delta of text or of a tool call."""
         body = {
             "model": self.model,
             "temperature": 0,
@@ -280,6 +301,7 @@ class ApiClient:
         }
 
         text = ""
+        calls: dict[int, ToolCall] = {}
         finish_reason = ""
         served = None
         done = False
@@ -305,15 +327,28 @@ class ApiClient:
                     finish_reason = choice["finish_reason"] or finish_reason
                     is_chat = "delta" in choice
                     delta = choice["delta"].get("content") if is_chat else choice["text"]
-                    if delta:
+                    call_deltas = choice["delta"].get("tool_calls") if is_chat else None
+                    if delta or call_deltas:
                         arrivals_s.append(time.perf_counter())
-                        text += delta
+                        text += delta or ""
+                        _extend_calls(calls, call_deltas or ())
                         if on_delta is not None:
                             await on_delta(len(arrivals_s))
 
         if not done or served is None or not arrivals_s:
-            raise StreamBrokenError(f"the stream ended early, after {len(arrivals_s)} text deltas")
-        return Answer.measure(text, finish_reason, served, start_s, arrivals_s, sampling)
+            raise StreamBrokenError(f"the stream ended early, after {len(arrivals_s)} deltas")
+        answer = Answer.measure(text, finish_reason, served, start_s, arrivals_s, sampling)
+        return replace(answer, calls=tuple(calls.values()))
+
+
+def _extend_calls(calls: dict[int, ToolCall], deltas: Sequence[Mapping[str, Any]]) -> None:
+    """Append the entries of a chat delta's `tool_calls` to the calls so far, which are keyed by their index."""
+    for delta in deltas:
+        call = calls.get(delta["index"], ToolCall(name="", arguments=""))
+        function = delta["function"]
+        calls[delta["index"]] = ToolCall(
+            name=call.name + (function.get("name") or ""), arguments=call.arguments + (function.get("arguments") or "")
+        )
 
 
 async def _require_ok(response: httpx2.Response) -> None:

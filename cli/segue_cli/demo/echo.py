@@ -15,8 +15,9 @@ from segue_cli.demo.admin_client import AdminClient, read_metric
 from segue_cli.demo.api_client import Answer, ApiClient
 from segue_cli.demo.cancellation import cancel_and_repeat
 from segue_cli.demo.crash import QUESTION, stream_through_crash
+from segue_cli.demo.failover import stream_through_kill
 from segue_cli.demo.report import Case, Narrator, Report, Turn
-from segue_cli.demo.scenario import demo_text, stream_through_kill
+from segue_cli.demo.scenario import demo_text
 from segue_cli.demo.worker_metrics import measure
 from segue_cli.embedded.cluster import Cluster
 

@@ -5,7 +5,7 @@
 3. The worker is killed. The chat continues on the other worker, which restores it from the object store.
 4. The killed worker restarts. It continues the documents from its SSD, and the chat from SSD and object store. Its
    KV cache is now too small for all four, so it has to evict.
-5. A worker is killed in the middle of a stream, and the other worker finishes the stream.
+5. A worker is killed in the middle of a tool call, or else of a text, and the other worker finishes the stream.
 6. Every process is killed in the middle of a background response, and the client reconnects and reads the rest.
 7. Every generated token is compared with transformers.
 
@@ -30,6 +30,7 @@ from segue_cli.demo.admin_client import AdminClient, describe, drain
 from segue_cli.demo.api_client import ApiClient
 from segue_cli.demo.cancellation import cancel_and_repeat
 from segue_cli.demo.crash import stream_through_crash
+from segue_cli.demo.failover import call_through_kill, stream_through_kill
 from segue_cli.demo.report import Case, Narrator, Report, Turn
 from segue_cli.demo.worker_metrics import measure
 from segue_cli.embedded.cluster import Cluster, WorkerHandle
@@ -49,8 +50,6 @@ _SMALL_CACHE_TOKENS = 5_120
 # The eviction reasons that mean that a request needed the pages. vLLM gives no reason.
 _FULL_CACHE_REASONS = ("capacity", "pressure", "unknown")
 _STREAM_PROMPT_TOKENS = 700
-_STREAM_TOKENS = 96
-_KILL_AFTER_DELTAS = 24
 _MAX_TIE_FRACTION = 0.001  # The share of all generated tokens that may differ from the reference by a near tie.
 
 
@@ -93,10 +92,7 @@ class Scenario:
         async with self._drained(other):
             await self._continue_from_ssd(home, documents)
 
-        self._narrate("[5/7] kill -9 of a worker in the middle of a stream")
-        prompt = await self._api.tokenize("The log of the brig, as far as it can be read.\n" + demo_text())
-        turn = await stream_through_kill(self._api, self._admin, self._report, prompt[:_STREAM_PROMPT_TOKENS])
-        self._narrate(f"      {turn.served.worker} took over after a gap of {turn.answer.max_gap_ms:.0f} ms")
+        await self._kill_in_mid_stream()
 
         self._narrate("[6/7] kill -9 of every process in the middle of a background response")
         await stream_through_crash(self._cluster, self._api, self._report, self._narrate)
@@ -183,6 +179,15 @@ class Scenario:
         evicted = sum(pages.get(reason, 0) for pages in evictions for reason in _FULL_CACHE_REASONS)
         self._report.check(f"{home.name} evicts pages from its full KV cache", evicted > 0, evicted)
 
+    async def _kill_in_mid_stream(self) -> None:
+        self._narrate("[5/7] kill -9 of a worker in the middle of a tool call")
+        turn = await call_through_kill(self._api, self._admin, self._report, self._narrate)
+        if turn is None:
+            self._narrate("      this model makes no long tool call, so the kill falls in the middle of a text")
+            prompt = await self._api.tokenize("The log of the brig, as far as it can be read.\n" + demo_text())
+            turn = await stream_through_kill(self._api, self._admin, self._report, prompt[:_STREAM_PROMPT_TOKENS])
+        self._narrate(f"      {turn.served.worker} took over after a gap of {turn.answer.max_gap_ms:.0f} ms")
+
     async def _check_exactness(self) -> None:
         self._narrate("[7/7] comparing every generated token with transformers")
         differing = 0
@@ -237,23 +242,6 @@ class Scenario:
 
     def _check_worker(self, turn: Turn, worker: WorkerHandle) -> None:
         self._report.check(f"{turn.name}: runs on {worker.name}", turn.served.worker == worker.name, turn.served.worker)
-
-
-async def stream_through_kill(api: ApiClient, admin: AdminClient, report: Report, prompt: list[int]) -> Turn:
-    """Stream a completion, kill its worker partway, and check that another worker finishes it."""
-
-    async def kill_worker(deltas: int) -> None:
-        if deltas == _KILL_AFTER_DELTAS:
-            worker = await admin.busiest_worker()
-            worker.child.kill()
-
-    answer = await api.complete(prompt, _STREAM_TOKENS, on_delta=kill_worker)
-    turn = report.add_turn(Case.FAILOVER, "kill -9 in mid-stream", answer)
-    workers = turn.served.workers
-    generated = len(turn.served.token_ids)
-    report.check(f"{turn.name}: two workers serve the stream", len(set(workers)) == 2, workers)
-    report.check(f"{turn.name}: all {_STREAM_TOKENS} tokens arrive", generated == _STREAM_TOKENS, generated)
-    return turn
 
 
 def demo_text() -> str:

@@ -26,7 +26,7 @@ from segue.service.settings import SERVICES
 from segue.service.settings_loader import SettingsError
 from segue_cli.discovery import DEFAULT_STATE
 from segue_cli.embedded.gpus import GpuError, find_gpus
-from segue_cli.embedded.models import DEFAULT_MODEL, DEMO_MODEL
+from segue_cli.embedded.models import DEFAULT_MODEL
 from segue_cli.embedded.placement import Gpu, workers_to_fill
 from segue_cli.embedded.ports import LOOPBACK, HostError, port_is_free
 from segue_cli.extras import require_extra
@@ -388,7 +388,7 @@ def up(
 
 
 def demo(
-    model: Annotated[str, typer.Option(metavar="MODEL", help="The model, as for `segue up`.")] = DEMO_MODEL,
+    model: Annotated[str, typer.Option(metavar="MODEL", help="The model, as for `segue up`.")] = DEFAULT_MODEL,
     engine: Engine = "native",
     vllm_python: VllmPython = None,
     vllm_args: VllmArgs = None,

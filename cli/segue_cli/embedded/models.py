@@ -14,8 +14,8 @@ from segue_cli.embedded.state import user_cache
 DEFAULT_MODEL = "ibm-granite/granite-4.0-350m"
 """The hub id that `segue up` serves unless another model is given."""
 
-DEMO_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-"""A smaller model of the same family, for the demo and for tests that need real weights."""
+SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+"""A smaller model, for benchmarks and for tests that need real weights but no tool calls."""
 
 Progress = Callable[[str, float], None]
 """Receives a description of the current step and the completed fraction, from 0 to 1."""

@@ -19,7 +19,7 @@ from segue.continuation.tenancy import owner
 from segue.image_rules import TextOnly
 from segue.images import Image
 from segue.protocol.messages import AssignmentId, DeclineReason, FinishReason, Sampling, Tier, TierCost
-from segue_cli.embedded.models import DEMO_MODEL, default_cache
+from segue_cli.embedded.models import SMALL_MODEL, default_cache
 from segue_worker.engines.base import (
     AdmissionError,
     JobEnded,
@@ -61,7 +61,7 @@ needs_model = pytest.mark.parametrize("engine_factory", MODEL_ENGINES, indirect=
 def settings_for_vllm(name: str, folder: Path) -> WorkerSettings:
     """Return settings with a cache of about 2,700 tokens."""
     if name == "vllm-smollm2":
-        model = {"model": DEMO_MODEL, "cache_dir": default_cache(), "kv_cache_bytes": "120MiB"}
+        model = {"model": SMALL_MODEL, "cache_dir": default_cache(), "kv_cache_bytes": "120MiB"}
     else:
         model = {"model": str(write_random_model(folder, **SLIDING_WINDOW_MODEL)), "kv_cache_bytes": "4MiB"}
     return WorkerSettings(**SETTINGS.model_dump(exclude_unset=True) | vllm_settings() | model, max_context=2_048)

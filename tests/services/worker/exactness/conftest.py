@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from segue_cli.embedded.models import DEMO_MODEL, default_cache
+from segue_cli.embedded.models import SMALL_MODEL, default_cache
 from segue_cli.exactness import Generation, ReferenceModel, reference_model
 from segue_worker.models.source import resolve
 from tests.services.worker.exactness.model_worker import TOKEN_RANGES, Turn
@@ -27,7 +27,7 @@ def tiny_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def folder(tiny_folder: Path, soak: bool) -> Path:
-    return resolve(DEMO_MODEL, default_cache(), lambda *_: None) if soak else tiny_folder
+    return resolve(SMALL_MODEL, default_cache(), lambda *_: None) if soak else tiny_folder
 
 
 @pytest.fixture(scope="session")

@@ -23,7 +23,7 @@ import torch
 from segue.continuation.layout import STATE_WINDOW
 from segue.protocol.catalog_facts import ChunkEntry
 from segue.protocol.messages import Sampling, Tier
-from segue_cli.embedded.models import DEMO_MODEL, default_cache
+from segue_cli.embedded.models import SMALL_MODEL, default_cache
 from segue_worker.engines.native.model.families import FAMILIES
 from segue_worker.engines.vllm.copies import Copier
 from segue_worker.models.source import resolve
@@ -171,7 +171,7 @@ def case(request: pytest.FixtureRequest) -> Case:
 @pytest.fixture(scope="module")
 def model(case: Case, tmp_path_factory: pytest.TempPathFactory) -> Path:
     if not case.config:
-        return resolve(DEMO_MODEL, default_cache(), lambda *_: None)
+        return resolve(SMALL_MODEL, default_cache(), lambda *_: None)
     folder = write_random_model(tmp_path_factory.mktemp("model"), **case.config)
     if case.int8:
         quantize_to_int8(folder)

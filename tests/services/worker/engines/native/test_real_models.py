@@ -9,7 +9,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
-from segue_cli.embedded.models import default_cache
+from segue_cli.embedded.models import DEFAULT_MODEL, SMALL_MODEL, default_cache
 from segue_worker.engines.native.model.load import load
 from segue_worker.models.source import resolve
 from tests.services.worker.engines.native.gemma_gguf import write_trained_gemma
@@ -17,9 +17,6 @@ from tests.services.worker.engines.native.harness import Harness, ModelPair, pre
 from tests.support.prompts import PromptGenerator
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
-
-SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
-GRANITE = "ibm-granite/granite-4.0-350m"
 
 
 def generate_and_compare(folder: Path, prompt: list[int]) -> list[int]:
@@ -31,7 +28,7 @@ def generate_and_compare(folder: Path, prompt: list[int]) -> list[int]:
     return output
 
 
-@pytest.mark.parametrize("name", [SMOLLM2, GRANITE])
+@pytest.mark.parametrize("name", [SMALL_MODEL, DEFAULT_MODEL])
 def test_a_model_from_the_hub_answers_in_float32(name: str) -> None:
     folder = resolve(name, default_cache(), lambda *_: None)
     assert AutoConfig.from_pretrained(folder).dtype == torch.bfloat16
@@ -43,7 +40,7 @@ def test_a_model_from_the_hub_answers_in_float32(name: str) -> None:
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="unsupported here: packed weights need an x86-64 CPU")
 @pytest.mark.parametrize("quantization", ["none", "float16"])
-@pytest.mark.parametrize("name", [SMOLLM2, GRANITE])
+@pytest.mark.parametrize("name", [SMALL_MODEL, DEFAULT_MODEL])
 @torch.inference_mode()
 def test_packed_weights_keep_the_logprobs(name: str, quantization: str) -> None:
     folder = resolve(name, default_cache(), lambda *_: None)
