@@ -47,7 +47,7 @@ from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.formats import JsonArguments, TaggedArguments
 from segue_ingress.grammars.branches import Branch, branches, extract
 from segue_ingress.grammars.lark import LarkBuilder, quantifier, quote
-from segue_ingress.grammars.schemas import Json, prepare_parameters, with_space
+from segue_ingress.grammars.schemas import Json, json_grammar, prepare_parameters, with_space
 from segue_ingress.grammars.string_formats import STRING_FORMATS
 from segue_ingress.grammars.tagged_strings import tagged_string_regex
 from segue_ingress.parsing.value_types import parameter_types
@@ -123,7 +123,7 @@ class ArgumentGrammar:
                 root_branches = branches(self._root, self._root)
                 expression = self._either(self._tagged_arguments(tags, branch) for branch in root_branches)
             case JsonArguments(raw_quote="", space=space):
-                expression = self._lark.subgrammar({"json_schema": with_space(self._root, space)})
+                expression = self._lark.subgrammar(json_grammar(with_space(self._root, space)))
             case JsonArguments(raw_quote):
                 expression = self._raw_json_value(raw_quote, self._root)
         if expression is None:
@@ -359,7 +359,7 @@ class ArgumentGrammar:
         """Return the expression for a value in JSON. With `python`, the constants True, False and None match too."""
         if branch.type not in ("boolean", "null"):
             standalone_schema = extract(branch, self._root)  # It has copies of the definitions that it refers to.
-            return self._lark.subgrammar({"json_schema": standalone_schema})
+            return self._lark.subgrammar(json_grammar(standalone_schema))
         values = branch.values or ([None] if branch.type == "null" else [True, False])
         spellings = [*map(json.dumps, values), *(map(repr, values) if python else ())]
         return self._lark.terminal(" | ".join(map(quote, spellings)))

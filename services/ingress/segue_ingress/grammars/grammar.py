@@ -33,7 +33,7 @@ from segue_ingress.conversation.formats import BARE_CALL, CallFormat
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.grammars.argument_grammar import ArgumentGrammar
 from segue_ingress.grammars.lark import LarkBuilder, quantifier, quote
-from segue_ingress.grammars.schemas import Json, prepare_schema
+from segue_ingress.grammars.schemas import Json, json_grammar, prepare_schema
 
 MAX_CALLS = 16
 """The most calls in one constrained answer. A small model may otherwise invent calls until its context is full."""
@@ -208,7 +208,7 @@ def _content_grammar(constraint: Constraint) -> Json:
     """Return the subgrammar for an output format."""
     match constraint:
         case JsonSchema():
-            return {"json_schema": prepare_schema(constraint)}
+            return json_grammar(prepare_schema(constraint))
         case Regex(pattern):
             regex = regex_to_lark(pattern, use_ascii="d")  # `\d` then matches only 0 to 9.
             return {"lark_grammar": f"start: /{regex}/"}

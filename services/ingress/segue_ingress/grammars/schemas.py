@@ -22,6 +22,7 @@ from typing import Any
 from urllib.parse import quote
 
 from segue_ingress.conversation.constraints import JsonSchema
+from segue_ingress.grammars.escapes import ALLOWED_ESCAPES, check_control_characters
 from segue_ingress.grammars.string_formats import STRING_FORMATS
 from segue_ingress.parsing.value_types import alternatives, resolve
 
@@ -52,6 +53,7 @@ _LLGUIDANCE_OPTIONS = {
     "key_separator": ": ",
     "whitespace_flexible": False,
     "coerce_one_of": True,
+    "json_allowed_escapes": ALLOWED_ESCAPES,
 }
 
 
@@ -81,6 +83,16 @@ def prepare_schema(source: JsonSchema) -> Json:
         if not source.strict and _forces_invented_properties(node, may_close):
             del node["minProperties"]
     return schema | {"x-guidance": _LLGUIDANCE_OPTIONS | {"lenient": not source.strict}}
+
+
+def json_grammar(prepared: Json) -> Json:
+    """Return the subgrammar for JSON that follows a prepared schema.
+
+    Raises:
+        ControlCharacterError: If the schema needs a character that such JSON cannot contain.
+    """
+    check_control_characters(*subschemas(prepared))
+    return {"json_schema": prepared}
 
 
 def with_space(prepared: Json, space: str) -> Json:

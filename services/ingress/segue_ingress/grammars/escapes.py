@@ -1,0 +1,71 @@
+r"""Keep `\u` escapes out of constrained JSON strings, and find the schemas that would need one.
+
+llguidance lets a `\u` escape end only as a control character. A model that begins `Z\u00fcrich` would be made to write
+`Z\u0000rich`. Without such escapes, the model writes `Zürich`. llguidance's option to allow every `\u` escape is
+missing from version 1.7, which vLLM 0.32 pins.
+
+The price is that a string cannot contain the ASCII control characters that have no short escape. llguidance compiles a
+schema that demands one, and then meets a dead end in the middle of the answer:
+
+    >>> check_control_characters({"enum": ["\t", "\x1b[0m"]})  # doctest: +ELLIPSIS
+    Traceback (most recent call last):
+    segue_ingress.grammars.escapes.ControlCharacterError: the value "\u001b[0m" needs a control character, ...
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from llguidance import LLMatcher
+
+from segue_ingress.errors import abbreviate
+
+ALLOWED_ESCAPES = 'bfnrt\\"'
+"""The characters that may follow a backslash, for llguidance's option `json_allowed_escapes`."""
+
+_LOST = r"\x00-\x07\x0b\x0e-\x1f\x7f"  # The characters that only a `\u` escape can write, as a character class.
+_LOST_CHARACTER = re.compile(f"[{_LOST}]")
+_LOST_CHARACTER_IN_PATTERN = re.compile(rf"[{_LOST}]|\\[avxu]")  # A pattern may also name one by an escape.
+
+
+class ControlCharacterError(ValueError):
+    """A schema asks for a control character that a constrained string cannot contain."""
+
+    def __init__(self, noun: str, text: str) -> None:
+        super().__init__(
+            f"the {noun} {abbreviate(json.dumps(text))} needs a control character, "
+            r"and constrained JSON can contain only \b, \f, \n, \r and \t"
+        )
+
+
+def check_control_characters(*nodes: Mapping[str, Any]) -> None:
+    """Raise `ControlCharacterError` if a node's `const`, `enum` or `pattern` needs a character that is lost."""
+    for node in nodes:
+        for text in _strings([node.get("const"), node.get("enum")]):
+            if _LOST_CHARACTER.search(text):
+                raise ControlCharacterError("value", text)
+        pattern = node.get("pattern")
+        if isinstance(pattern, str) and _needs_lost_character(pattern):
+            raise ControlCharacterError("pattern", pattern)
+
+
+def _strings(values: Iterable[object]) -> Iterator[str]:
+    """Yield the strings in JSON values. Keys are left out, because llguidance writes a fixed key with any escape."""
+    for value in values:
+        if isinstance(value, str):
+            yield value
+        elif isinstance(value, list):
+            yield from _strings(value)
+        elif isinstance(value, dict):
+            yield from _strings(value.values())
+
+
+def _needs_lost_character(pattern: str) -> bool:
+    r"""Return whether every match has a lost character. Most patterns name one only to exclude it, as `[^\x00]` does."""
+    if not _LOST_CHARACTER_IN_PATTERN.search(pattern):
+        return False
+    schema = {"type": "string", "allOf": [{"pattern": pattern}, {"pattern": f"^[^{_LOST}]*$"}]}
+    return "Unsatisfiable" in LLMatcher.validate_grammar(json.dumps({"grammars": [{"json_schema": schema}]}))
