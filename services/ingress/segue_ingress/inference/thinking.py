@@ -1,10 +1,10 @@
-"""Decide when a choice has used up its thinking budget, and which tokens then close its reasoning.
+r"""Decide when a choice has used up its thinking budget, and which tokens then close its reasoning.
 
 With a budget of four tokens:
 
     the model generates    <think> Let me see
-    the ingress inserts                       </think>
-    the model continues                                The answer is ...
+    the ingress inserts                       \n</think>
+    the model continues                                  The answer is ...
 
 `ChoiceOutput` counts each token in a `ThinkingMeter`. Once the meter's `closing` is not empty, the router client ends
 the slice and appends those tokens as if the model had generated them. Routers and workers thus need not know about
@@ -36,18 +36,22 @@ class ThinkingBudget:
         closing: The tokens that end a block of reasoning.
         final_closing: Replaces `closing` if the model reasons again after its reasoning was closed. If the model's
             format has a text that opens the content, that text follows, so that the model cannot reason a third time.
+        line_break: The tokens that precede either, unless the reasoning ends with a line break already. It is empty if
+            the model writes none there.
     """
 
     tokens: int
     last_position: int
     closing: tuple[int, ...]
     final_closing: tuple[int, ...]
+    line_break: tuple[int, ...]
 
 
 async def plan_budget(tokenizer: ModelTokenizer, plan: OutputPlan, tokens: int, output_limit: int) -> ThinkingBudget:
     """Return a request's thinking budget. Raises as `ModelTokenizer.encode` does.
 
-    With an output limit of 800 and `</think>` as one token, the reasoning must end at position 800 - 100 - 1 = 699.
+    With an output limit of 800, and two tokens for a line break and `</think>`, the reasoning must end at position
+    800 - 100 - 2 = 698.
 
     Args:
         plan: The answer's format. Its `reasoning` has the markers around reasoning and must be set, and its
@@ -63,9 +67,10 @@ async def plan_budget(tokenizer: ModelTokenizer, plan: OutputPlan, tokens: int, 
     end = plan.reasoning.end
     opening = "" if plan.forced else plan.call_format.content_opening  # A forced answer has only tool calls.
     closing = await encode(end)
-    last_position = output_limit - output_limit // _ANSWER_DIVISOR - len(closing)
+    line_break = await encode("\n") if tokenizer.line_break_ends_reasoning else ()
+    last_position = output_limit - output_limit // _ANSWER_DIVISOR - len(line_break) - len(closing)
     final_closing = await encode(end + opening) if opening else closing
-    return ThinkingBudget(tokens, last_position, closing, final_closing)
+    return ThinkingBudget(tokens, last_position, closing, final_closing, line_break)
 
 
 class ThinkingMeter:
@@ -82,9 +87,14 @@ class ThinkingMeter:
         self._overrun = 0  # The tokens since the current reasoning went over the budget.
         self._was_closed = False  # Whether earlier reasoning has ended over the budget.
         self._recent_bytes = b""  # The end of the output's text.
+        # The tokens of a closing that has begun and are still to come. A background response may be taken over here.
+        self._rest_of_closing: tuple[int, ...] = ()
 
     def count(self, token: int, *, in_reasoning: bool) -> None:
         """Record the next token, and whether the output is inside its reasoning after it."""
+        closing = self.closing
+        self._rest_of_closing = closing[1:] if closing[:1] == (token,) else ()
+
         if self._is_over_budget:
             self._overrun += 1
             if not in_reasoning:
@@ -107,12 +117,15 @@ class ThinkingMeter:
     @property
     def closing(self) -> tuple[int, ...]:
         """The tokens that must come next, if any."""
+        if self._rest_of_closing:
+            return self._rest_of_closing
         if not self._is_over_budget:
             return ()
         # A grammar would reject the closing tokens in the middle of a character or a marker.
         if self._is_inside_character_or_marker() and self._overrun < _MAX_OVERRUN_TOKENS:
             return ()
-        return self.budget.final_closing if self._was_closed else self.budget.closing
+        line_break = () if self._recent_bytes.endswith(b"\n") else self.budget.line_break
+        return line_break + (self.budget.final_closing if self._was_closed else self.budget.closing)
 
     @property
     def _remaining(self) -> int:

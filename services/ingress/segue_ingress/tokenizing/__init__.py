@@ -9,7 +9,7 @@ Prompts, starting at `chat_prompt`:
 - `token_cache` holds the ids of segments and answers.
 
 While a tokenizer loads, `split_tokens` finds the tokens for `segments`, and `stop_probes` examines the chat template
-for `answers`.
+for `answers`. `reasoning_probe` examines it for thinking budgets.
 
 A model's files are untrusted, so its tokenizer and chat template run in child processes. `tokenizer_process` is their
 code, and `isolated_tokenizer` is the ingress's client for them.

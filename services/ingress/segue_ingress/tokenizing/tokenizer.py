@@ -24,6 +24,7 @@ from segue_ingress.templates.jinja import InvalidTemplateError, TemplateRenderEr
 from segue_ingress.templates.model_files import BundleError, ModelFiles
 from segue_ingress.tokenizing.detokenizer import TokenBytes, UnsupportedDecoderError
 from segue_ingress.tokenizing.pieces import Excerpt, Piece, Span, encode_batch, next_excerpts
+from segue_ingress.tokenizing.reasoning_probe import ends_reasoning_with_line_break
 from segue_ingress.tokenizing.split_tokens import compile_split_pattern
 from segue_ingress.tokenizing.stop_probes import StopProbe
 
@@ -54,6 +55,7 @@ class ModelTokenizer:
         template_source: The Jinja source that is used when there are tools, or None without a chat template.
         call_format: The key of `CALL_FORMATS` by which answers are parsed.
         format_reason: How `call_format` was chosen, for example "detected" in the template.
+        line_break_ends_reasoning: Whether the model writes a line break before the marker that ends its reasoning.
         bos_ids: The ids that begin a completion prompt.
         stop_ids: The ids that end a completion.
         chat_stop_ids: The ids that end a chat turn.
@@ -72,6 +74,7 @@ class ModelTokenizer:
     template_source: str | None
     call_format: str
     format_reason: FormatReason
+    line_break_ends_reasoning: bool = False
     bos_ids: list[int]
     stop_ids: tuple[int, ...]
     chat_stop_ids: tuple[int, ...]
@@ -204,6 +207,9 @@ class LocalTokenizer(ModelTokenizer):
             text_only_reason=images.reason if isinstance(images, TextOnly) else "",
             run_step=self._run_here,
         )
+
+        if self.template is not None and self.reasoning_format is not None:
+            self.line_break_ends_reasoning = ends_reasoning_with_line_break(self.template, self.reasoning_format)
 
         self.roles_after_stop: set[Role] = set()
         self.stops_before_calls = False

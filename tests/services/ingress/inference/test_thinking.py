@@ -11,16 +11,19 @@ import pytest
 from llguidance import LLMatcher, LLTokenizer
 from tokenizers import Tokenizer
 
+from segue.contracts.v1.background_pb2 import Output
 from segue.tunnel import CloseReason
 from segue_ingress.http.fields import IGNORED_FIELDS_HEADER
+from segue_ingress.responses.background.producer import TokenProducer
 from tests.services.ingress.anthropic.test_routes import create as create_message
 from tests.services.ingress.responses.background.support import running_cluster
 from tests.services.ingress.responses.background.test_holder import drain
 from tests.services.ingress.responses.support import TEMPLATE, Api, spelt_out
-from tests.services.ingress.support.fakes import RouterCall, Script, fake_catalog, generates
-from tests.services.ingress.support.harness import Harness, parse_events, running, streamed_text
+from tests.services.ingress.support.fakes import RouterCall, Script, fake_catalog, generates, stalls_after
+from tests.services.ingress.support.harness import TIMEOUT_S, Harness, parse_events, running, streamed_text
 from tests.services.ingress.support.models import CONTEXT, END, byte_level, write_folder
 from tests.services.ingress.support.real_templates import FAMILIES
+from tests.support.polling import until
 
 Json = dict[str, Any]
 
@@ -32,10 +35,11 @@ FINAL = "<|channel|>final<|message|>"
 NEXT_MESSAGE = "<|end|><|start|>assistant"
 THOUGHT = "<|channel>thought\n"
 SPELLINGS = {  # the text before a thought, after it, and before the content
-    "qwen3": ("<think>", "</think>", ""),
-    "qwen3_5": ("", "</think>", ""),
+    "qwen3": ("<think>", "\n</think>", ""),
+    "qwen3_5": ("", "\n</think>", ""),
+    "glm47": ("", "</think>", ""),
     "mistral": ("[THINK]", "[/THINK]", ""),
-    "gemma4": (THOUGHT, "<channel|>", ""),
+    "gemma4": (THOUGHT, "\n<channel|>", ""),
     "gpt_oss": (ANALYSIS, NEXT_MESSAGE, FINAL),
     "muse_glimmer": (" to=self<|message|>", "<|eom|><|start|>assistant", " to=user<|message|>"),
     "inkling": ("<|content_thinking|>", "<|end_message|><|message_model|>", "<|content_text|>"),
@@ -123,7 +127,7 @@ async def test_a_budget_ends_a_thought_inside_a_code_fence(model: Model, strict:
 
 def cut_after(tokens: int, answer: str = "ok") -> tuple[str, str]:
     """Return the texts of a model that answers only if its thought is closed after this many tokens."""
-    return f"<think>{ENDLESS}", f"<think>{'x' * tokens}</think>{answer}"
+    return f"<think>{ENDLESS}", f"<think>{'x' * tokens}\n</think>{answer}"
 
 
 @pytest.mark.matrix
@@ -132,7 +136,8 @@ def cut_after(tokens: int, answer: str = "ok") -> tuple[str, str]:
 @pytest.mark.parametrize("fields", [{}, {"response_format": JSON_OBJECT}], ids=["free", "constrained"])
 async def test_each_spelling_is_closed(model: Model, budget: int, fields: Json, request: pytest.FixtureRequest) -> None:
     start, end, opening = SPELLINGS[request.node.callspec.params["model"]]
-    model.writes(start + ENDLESS, *(f"{start}{'x' * length}{end}{opening}{{}}" for length in range(budget + 1)))
+    thoughts = [f"{start}{'x' * length}{end}".replace("\n\n", "\n") for length in range(budget + 1)]
+    model.writes(start + ENDLESS, *(f"{thought}{opening}{{}}" for thought in thoughts))
     reasoning, content = await model.parts(budget, max_tokens=200, **fields)
     # The marker that opens a thought counts against the budget, with up to two tokens.
     assert budget - 2 <= len(reasoning) <= budget and content == "{}"
@@ -145,10 +150,10 @@ async def test_each_api_gets_an_answer_after_a_slice_that_ends_at_the_budget(mod
     harness = model.harness
     message = await create_message(harness, stream, thinking={"type": "enabled", "budget_tokens": 10})
     assert [block.get("thinking", block.get("text")) for block in message["content"]] == ["x" * 9, "ok"]
-    # The budget of 10 is followed by the closing marker, "o", "k" and the stop token.
-    assert (message["stop_reason"], message["usage"]["output_tokens"]) == ("end_turn", 10 + 4)
+    # The budget of 10 is followed by a line break, the closing marker, "o", "k" and the stop token.
+    assert (message["stop_reason"], message["usage"]["output_tokens"]) == ("end_turn", 10 + 5)
     first, second = (call.submit for call in harness.router.calls)
-    assert (first.request.max_new_tokens, second.delivered, second.request.max_new_tokens) == (10, 11, 500 - 11)
+    assert (first.request.max_new_tokens, second.delivered, second.request.max_new_tokens) == (10, 12, 500 - 12)
     assert second.request.request_id == first.request.request_id and second.request.preferred_worker
 
     api = Api(harness)
@@ -179,8 +184,8 @@ async def test_a_budget_that_is_not_reached_changes_nothing(model: Model) -> Non
     ("budget", "limit", "spent"),
     [
         (1_024, 1_200, 1_024),  # The budget leaves more than an eighth.
-        (79, 80, 69),  # Of 80 tokens, 10 are for the answer and one for the closing marker.
-        (31_999, 32_000, 69),  # The prompt is padded so that the context has only 80 tokens left.
+        (79, 80, 68),  # Of 80 tokens, 10 are for the answer, and two for the line break and the closing marker.
+        (31_999, 32_000, 68),  # The prompt is padded so that the context has only 80 tokens left.
     ],
 )
 async def test_an_eighth_of_the_output_is_kept_for_the_answer(
@@ -194,11 +199,12 @@ async def test_an_eighth_of_the_output_is_kept_for_the_answer(
 
 @family("qwen3")
 @pytest.mark.parametrize("top", [0, 2])
-async def test_the_closing_token_is_reported_as_certain(model: Model, top: int) -> None:
+async def test_the_closing_tokens_are_reported_as_certain(model: Model, top: int) -> None:
     model.writes(*cut_after(tokens=2))
     entries = (await model.choice(budget=3, logprobs=True, top_logprobs=top))["logprobs"]["content"]
-    assert [entry["token"] for entry in entries] == ["<think>", "x", "x", "</think>", "o", "k", "<|im_end|>"]
-    assert entries[3]["logprob"] == 0 and len(entries[3]["top_logprobs"]) == min(top, 1)
+    assert [entry["token"] for entry in entries] == ["<think>", "x", "x", "\n", "</think>", "o", "k", "<|im_end|>"]
+    for entry in entries[3:5]:
+        assert entry["logprob"] == 0 and len(entry["top_logprobs"]) == min(top, 1)
 
 
 @family("qwen3")
@@ -214,8 +220,14 @@ async def test_a_forced_call_follows_and_the_next_turn_repeats_its_ids(model: Mo
 @family("qwen3")
 @pytest.mark.parametrize("budget", [2, 3, 4])
 async def test_a_character_is_finished_first(model: Model, budget: int) -> None:
-    model.writes("<think>" + "🙂" * 50, "<think>🙂</think>{}")
+    model.writes("<think>" + "🙂" * 50, "<think>🙂\n</think>{}")
     assert await model.parts(budget, response_format=JSON_OBJECT) == ("🙂", "{}")
+
+
+@family("qwen3")
+async def test_a_thought_that_ends_with_a_line_break_gets_no_second_one(model: Model) -> None:
+    model.writes(f"<think>xx\n{ENDLESS}", "<think>xx\n</think>ok")
+    assert await model.parts(budget=4) == ("xx", "ok")
 
 
 @family("gpt_oss")
@@ -241,7 +253,7 @@ async def test_endless_beginnings_of_a_marker_do_not_escape(spelt: Model) -> Non
 async def test_thoughts_share_the_budget_and_text_does_not_count(model: Model) -> None:
     begun = f"{THOUGHT}xxx<channel|>{'y' * 30}{THOUGHT}"
     model.writes(
-        begun + ENDLESS, f"{begun}xxx<channel|>a{THOUGHT}{ENDLESS}", f"{begun}xxx<channel|>a{THOUGHT}<channel|>b"
+        begun + ENDLESS, f"{begun}xxx\n<channel|>a{THOUGHT}{ENDLESS}", f"{begun}xxx\n<channel|>a{THOUGHT}<channel|>b"
     )
     assert await model.parts(budget=10) == ("x" * 6, "y" * 30 + "ab")
     ids = [call.id for call in model.harness.router.calls]
@@ -264,7 +276,7 @@ async def test_a_reopened_analysis_is_followed_by_the_final_channel(model: Model
 
 
 @family("qwen3")
-@pytest.mark.parametrize("lost_at", [4, 10, 11])
+@pytest.mark.parametrize("lost_at", [4, 10, 12])
 async def test_the_budget_survives_the_loss_of_a_router(model: Model, lost_at: int) -> None:
     model.writes(*cut_after(tokens=9))
     router = model.harness.router
@@ -294,12 +306,46 @@ async def test_a_background_response_is_taken_over_with_its_budget(
         first.stall_after = lambda text: type(first).stall_after(first, f"<think>{text}")
         stream, _ = await first.start_stalled(stored, thinking_token_budget=5)
         second = await cluster.add_ingress()
-        second.harness.router.script = spelt.script(*cut_after(tokens=4))
+        second.harness.router.script = spelt.script(f"<think>{ENDLESS}", "<think>xxxx</think>ok")
         await drain(first, stream)
         response = await second.result(stream.id)
         assert [item["content"][0]["text"] for item in response["output"]] == ["xxxx", "ok"]
         assert (await second.events(stream.id))[: len(stream.events)] == stream.events
         assert len(second.harness.router.calls) == (1 if stored == "xxxx" else 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "stored_closing_tokens"), [("qwen3", 1), ("qwen3", 2), ("gpt_oss", 1)])
+async def test_a_takeover_among_the_closing_tokens_inserts_only_the_rest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, stored_closing_tokens: int
+) -> None:
+    start, end, opening = SPELLINGS[name]
+    encode = FAMILIES[name].encode
+    thought = encode(f"{start}xx")[:-1]
+    closed = encode(f"{start}xx{end}")[:-1]
+    stored_tokens = len(thought) + stored_closing_tokens
+    stored_form = TokenProducer.stored_form
+
+    async with running_cluster(FAMILIES[name].write_folder(tmp_path)) as cluster:
+        first = await cluster.add_ingress()
+
+        def store_only_the_beginning(producer: TokenProducer, start: int, max_tokens: int) -> Output:
+            is_first = producer._api is first.harness.ingress.api
+            return stored_form(producer, start, stored_tokens - start if is_first else max_tokens)
+
+        monkeypatch.setattr(TokenProducer, "stored_form", store_only_the_beginning)
+        first.harness.router.script = stalls_after(encode(start + "x" * 3)[:-1])
+        response_id = await first.start(thinking_token_budget=3)  # The end of the start marker counts too.
+        await until(lambda: len(first.harness.router.calls) == 2, "the submission after the closing tokens")
+        second = await cluster.add_ingress()
+        second.harness.router.script = generates(encode(f"{start}xx{end}{opening}ok"))
+        await first.harness.ingress.drain(TIMEOUT_S)
+        response = await second.result(response_id)
+
+    assert [item["content"][0]["text"] for item in response["output"]] == ["xx", "ok"]
+    (call,) = second.harness.router.calls
+    request = call.submit.request
+    assert list(request.tokens[request.output_start :]) == closed
 
 
 @pytest.mark.slow
