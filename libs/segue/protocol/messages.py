@@ -25,8 +25,9 @@ The time to first token is predicted once and measured twice:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
 from hashlib import blake2b
 from typing import NamedTuple
@@ -44,6 +45,7 @@ MAX_PROMPT_LOGPROBS = 1 << 19
 
 A value takes up to 7 bytes: 4 for the float and 3 for its token id.
 """
+_SUPPRESSION_BIAS = -100.0  # The lowest bias that OpenAI's and vLLM's APIs take.
 GROWTH_TOKENS = 64
 """Output tokens for which a worker reserves KV cache ahead of an answer. The reservation grows as the answer does."""
 LONG_CONVERSATION_TOKENS = 2_048
@@ -162,6 +164,21 @@ class Sampling:
     seed: int = 0
     min_tokens: int = 0
     prompt_logprobs: int = 0  # Like `logprobs`, for each token of the prompt.
+    suppress_tokens: tuple[int, ...] = ()  # Unlike a `logit_bias`, this is ignored by an engine that cannot apply it.
+
+    def with_suppression_as_bias(self, max_biased_tokens: float = math.inf) -> Sampling:
+        """Return these parameters with `suppress_tokens` added to `logit_bias`, unless that would become too long.
+
+        >>> sampling = Sampling(logit_bias=((7, 1.0),), suppress_tokens=(3, 7))
+        >>> sampling.with_suppression_as_bias().logit_bias
+        ((3, -100.0), (7, 1.0))
+        >>> sampling.with_suppression_as_bias(max_biased_tokens=1).logit_bias
+        ((7, 1.0),)
+        """
+        bias = dict.fromkeys(self.suppress_tokens, _SUPPRESSION_BIAS) | dict(self.logit_bias)
+        if not self.suppress_tokens or len(bias) > max_biased_tokens:
+            return self
+        return replace(self, logit_bias=tuple(sorted(bias.items())))
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,7 +47,7 @@ def build_router_request(
     check_token_ids(request.logit_bias, model, "logit_bias")
     check_token_ids(request.stop_token_ids, model, "stop_token_ids")
     max_new_tokens = _max_new_tokens(request, len(prompt_ids), model)  # It also checks `min_tokens`.
-    sampling = _sampling(request, grammar, model)
+    sampling = _sampling(request, plan, grammar, model)
     return GenerationRequest(
         tenant=tenant.id,
         tenant_salt=tenant.salt,
@@ -75,7 +75,7 @@ def _is_non_preemptible(request: InferenceRequest, plan: OutputPlan, sampling: S
     return any(is_used and feature in model.non_preemptible_features for feature, is_used in used.items())
 
 
-def _sampling(request: InferenceRequest, grammar: str, model: ServedModel) -> Sampling:
+def _sampling(request: InferenceRequest, plan: OutputPlan, grammar: str, model: ServedModel) -> Sampling:
     values: dict[str, Any] = {}
     for name, default in SAMPLING_DEFAULTS.items():
         requested = request.sampling.get(name)
@@ -88,6 +88,7 @@ def _sampling(request: InferenceRequest, grammar: str, model: ServedModel) -> Sa
     return Sampling(
         **values,
         logit_bias=request.logit_bias,
+        suppress_tokens=_suppressed_tokens(plan),
         # The API counts only the alternatives. The proto also counts the chosen token, so that 0 can mean none.
         logprobs=0 if request.logprobs is None else request.logprobs + 1,
         prompt_logprobs=0 if request.prompt_logprobs is None else request.prompt_logprobs + 1,
@@ -96,6 +97,16 @@ def _sampling(request: InferenceRequest, grammar: str, model: ServedModel) -> Sa
         # The seed is chosen here so that a stream resumed on another worker samples the same tokens.
         seed=secrets.randbits(64) if request.seed is None else request.seed & _UINT64_MASK,
     )
+
+
+def _suppressed_tokens(plan: OutputPlan) -> list[int]:
+    """Return the token that begins a call if every call would be dropped, so that the model answers in text instead."""
+    call_format = plan.call_format
+    drops_every_call = plan.exclusive and not plan.tools
+    if not drops_every_call or call_format.channels:  # With channels, a header has announced the call by then.
+        return []
+    token = plan.marker_ids.get(call_format.start_marker)
+    return [] if token is None else [token]
 
 
 def _stop_token_ids(request: InferenceRequest, grammar: str, model: ServedModel) -> list[int]:

@@ -30,6 +30,7 @@ def validate_sampling(sampling: Sampling, vocab: int) -> None:
         ("presence_penalty", math.isfinite(sampling.presence_penalty), "finite"),
         ("frequency_penalty", math.isfinite(sampling.frequency_penalty), "finite"),
         ("logit_bias", valid_bias, f"a map from token ids below {vocab} to numbers"),
+        ("suppress_tokens", all(0 <= token < vocab for token in sampling.suppress_tokens), f"token ids below {vocab}"),
         ("logprobs", 0 <= sampling.logprobs <= vocab, f"between 0 and {vocab}"),
         ("prompt_logprobs", 0 <= sampling.prompt_logprobs <= vocab, f"between 0 and {vocab}"),
         ("seed", 0 <= sampling.seed < 1 << 64, "an unsigned 64-bit integer"),

@@ -12,6 +12,7 @@ from llguidance import LLMatcher, LLTokenizer
 from tests.services.ingress.support.fakes import generates, stalls_after
 from tests.services.ingress.support.harness import Harness, parse_events, running
 from tests.services.ingress.support.models import EOS, byte_level, write_folder
+from tests.services.ingress.support.real_templates import FAMILIES
 from tests.services.ingress.support.tool_templates import HERMES, LLAMA, MISTRAL, NO_SYSTEM
 
 TOKENIZER = byte_level()
@@ -83,6 +84,35 @@ async def test_surplus_call_ends_generation(tmp_path: Path, fields: dict[str, ob
         history = first.prompt + ids(HERMES_CALL)
         assert second.prompt[: len(history)] == history
         await harness.wait_idle()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "suppressed"),
+    [
+        ("qwen3", "<tool_call>"),
+        ("gemma4", "<|tool_call>"),
+        ("mistral", "[TOOL_CALLS]"),
+        ("deepseek_v41", None),  # Its marker has several tokens.
+        ("gpt_oss", None),  # Its marker also begins text.
+    ],
+)
+async def test_none_suppresses_the_start_of_a_call_and_keeps_the_prompt(
+    tmp_path: Path, name: str, suppressed: str | None
+) -> None:
+    family = FAMILIES[name]
+    only_g = {"type": "allowed_tools", "allowed_tools": {"mode": "auto", "tools": TOOLS[1:]}}
+    async with running(family.write_folder(tmp_path), generates(family.encode("Hi"))) as harness:
+        for choice in ("none", "auto", only_g):
+            assert (await harness.chat(tools=TOOLS, tool_choice=choice)).status_code == 200
+        assert (await harness.chat(tool_choice="none")).status_code == 200
+        none, *others = harness.router.calls
+
+    expected = [family.tokenizer().token_to_id(suppressed)] if suppressed else []
+    sampling = none.submit.request.sampling
+    assert (sampling.suppress_tokens, dict(sampling.logit_bias)) == (expected, {})
+    assert not any(call.submit.request.sampling.suppress_tokens for call in others)
+    assert none.prompt == others[0].prompt
 
 
 @pytest.mark.slow

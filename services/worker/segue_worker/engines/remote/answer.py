@@ -43,6 +43,7 @@ from segue_worker.engines.remote.completions import (
 )
 from segue_worker.engines.remote.penalties import RepeatFinder, can_carry_penalties, carry_penalties
 from segue_worker.engines.remote.probes import Capabilities, ServedModel
+from segue_worker.engines.vllm_sampling import MAX_BIASED_TOKENS
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +256,9 @@ class Answer:
         capabilities = self._server.capabilities
         job = self._job
         remainder = replace(job, tokens=job.tokens + self.output, max_new_tokens=job.max_new_tokens - len(self.output))
+
+        if capabilities.takes_logit_bias:
+            remainder = replace(remainder, sampling=job.sampling.with_suppression_as_bias(MAX_BIASED_TOKENS))
 
         sampling = remainder.sampling
         repeat_finder = None

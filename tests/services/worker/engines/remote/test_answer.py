@@ -256,3 +256,13 @@ async def test_a_resumed_answer_never_repeats_its_first_draws(server: ScriptedSe
         _, first = await start(driver, server)
         _, resumed = await start(driver, server, output_start=5)
     assert resumed.body.get("seed") == (first.body["seed"] if by_position else None)
+
+
+@pytest.mark.parametrize("takes_bias", [True, False])
+async def test_a_token_is_suppressed_only_if_the_server_takes_a_bias(server: ScriptedServer, takes_bias: bool) -> None:
+    server.takes_logit_bias = takes_bias
+    async with driving(server) as driver:
+        run, call = await resume(driver, server, (7,), limit=1, suppress_tokens=(4,), frequency_penalty=1.0)
+        call.finish(8)
+        assert (await driver.finish(run)).tokens == (8,)
+    assert call.body.get("logit_bias") == ({"4": -100, "7": -1} if takes_bias else None)

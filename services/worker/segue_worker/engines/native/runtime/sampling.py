@@ -50,6 +50,7 @@ class Sampler:
         output_start: int = 0,
         choice: int = 0,
     ) -> None:
+        sampling = sampling.with_suppression_as_bias()
         self._sampling = sampling
         self._choice = choice
         self._penalize_repeats = sampling.repetition_penalty not in (0.0, 1.0)

@@ -31,7 +31,13 @@ from segue_worker.engines.vllm.host.internals.requests import (
 )
 from segue_worker.engines.vllm.host.masks import JobMasks
 from segue_worker.engines.vllm.host.protocol import Ended, Output, Submit
-from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distribution_parameters, validate_for_vllm
+from segue_worker.engines.vllm_sampling import (
+    MAX_BIASED_TOKENS,
+    choice_seed,
+    clamped_bias,
+    distribution_parameters,
+    validate_for_vllm,
+)
 
 ENGINE_ARGUMENTS: Mapping[str, Any] = {
     "logprobs_mode": "raw_logprobs",
@@ -85,13 +91,16 @@ class Translator:
         prompt = ExpandedPrompt(submit.tokens, features=[], images=None)
         if self._images:
             prompt = self._images.expand(submit, files, self._max_embeddings)
+        sampling = submit.sampling
+        if not self._speculates_on_v1:
+            sampling = sampling.with_suppression_as_bias(MAX_BIASED_TOKENS)
         request = GenerationRequest(
             request_id=str(submit.job),
             model="",
             tokens=prompt.tokens,
             output_start=submit.output_start,
             max_new_tokens=min(submit.max_new_tokens, context_left),
-            sampling=submit.sampling,
+            sampling=sampling,
             stop_token_ids=tuple(token for token in submit.stop_token_ids if token < self._vocab),
             choice_index=submit.choice_index,
         )

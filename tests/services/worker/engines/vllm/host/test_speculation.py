@@ -183,6 +183,16 @@ def test_min_p_and_the_bias_apply_to_drafts_or_are_refused(host: Host, plain: Ho
 
 
 @slow
+def test_suppression_applies_to_drafts_or_is_ignored(host: Host, plain: Host, build: VllmBuild) -> None:
+    unsuppressed = submit(plain, FEW_TOKENS, count=20, **STOP).tokens
+    suppressing = replace(FEW_TOKENS, suppress_tokens=unsuppressed[:1])
+    suppressed = submit(plain, suppressing, count=20, **STOP).tokens
+    assert unsuppressed[0] not in suppressed
+    expected = unsuppressed if build.runner == "v1" else suppressed
+    assert submit(host, suppressing, count=20, **STOP).tokens == expected
+
+
+@slow
 def test_each_job_of_a_batch_truncates_its_drafts_in_its_own_way(host: Host, plain: Host) -> None:
     narrow = [replace(FEW_TOKENS, temperature=2.0, top_k=1), replace(FEW_TOKENS, temperature=1.5, top_p=1e-6)]
     jobs = [submit(host, sampling, count=20, **STOP) for sampling in (*narrow, FEW_TOKENS)]
