@@ -26,20 +26,19 @@ SCHEMA = {
     "required": ["items"],
     "additionalProperties": False,
 }
-TOOL_NAME = "note"
-_TOOL = {"type": "function", "function": {"name": TOOL_NAME, "parameters": SCHEMA}}
+_TOOL = {"type": "function", "function": {"name": "note", "parameters": SCHEMA}}
 
 JSON_ANSWER = {"response_format": {"type": "json_schema", "json_schema": {"name": "items", "schema": SCHEMA}}}
-FORCED_CALL = {"tools": [_TOOL], "tool_choice": {"type": "function", "function": {"name": TOOL_NAME}}}
+FORCED_CALL = {"tools": [_TOOL], "tool_choice": {"type": "function", "function": {"name": "note"}}}
 MAX_JSON_TOKENS = 600
 """The schema ends every answer before this length."""
 PENALTIES = {"presence_penalty": 0.75, "frequency_penalty": 0.5}
 """These values are exact in float32."""
 
 
-def fits_schema(text: str) -> bool:
+def fits_schema(text: str, schema: Mapping[str, Any] = SCHEMA) -> bool:
     try:
-        return jsonschema_rs.is_valid(SCHEMA, json.loads(text))
+        return jsonschema_rs.is_valid(dict(schema), json.loads(text))
     except ValueError:
         return False
 
@@ -49,13 +48,13 @@ class ChatStream:
     """A chat request, and what the client has received so far.
 
     Attributes:
-        fields: The request's fields, apart from the model and the messages. Decoding is greedy by default.
+        fields: The request's fields, apart from the model. By default, it asks for some items and decodes greedily.
         text: The content, or the arguments of the tool call.
         tokens: The token ids of all chunks, in the order of their arrival.
         served: The response's `segue` object (docs/api.md).
     """
 
-    fields: Mapping[str, object]
+    fields: Mapping[str, Any]
     request_id: str = ""
     text: str = ""
     prompt: list[int] = field(default_factory=list)
@@ -105,8 +104,9 @@ class ChatStream:
     def _assert_complete(self) -> None:
         assert len(self.tokens) == self.usage["completion_tokens"], self
         if "tools" in self.fields:
-            assert (self.tool_names, self.finish_reasons) == ([TOOL_NAME], ["tool_calls"]), self
-            assert fits_schema(self.text), self
+            (tool,) = (entry["function"] for entry in self.fields["tools"])
+            assert (self.tool_names, self.finish_reasons) == ([tool["name"]], ["tool_calls"]), self
+            assert fits_schema(self.text, tool["parameters"]), self
         elif "response_format" in self.fields:
             assert self.finish_reasons == ["stop"], self
             assert fits_schema(self.text), self

@@ -2,25 +2,36 @@
 
 Each line of the `*_cases.jsonl` files has a request, its expected `status`, and `why` it matters. `after` names a case
 that must run first. `check` is a Python expression over `r` (the JSON response, or a stream's list of events), `h` (the
-headers) and `page_size`. The cluster must serve `MODEL` with its full context of 8,192 tokens.
+headers) and `page_size`. For `CASES`, the cluster must serve `MODEL` with its full context of 8,192 tokens.
+`GRANITE_CASES` and `SMOLLM3_CASES` need those models, in float32.
 """
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 from tests.support.deployment import Deployment
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-_FILES = [Path(__file__).with_name(f"{kind}_cases.jsonl") for kind in ("api", "agent", "report")]
-_LINES = [line for path in _FILES for line in path.read_text(encoding="utf-8").splitlines()]
-CASES = {case["name"]: case for case in map(json.loads, _LINES)}
+
+
+def _read_cases(*kinds: str) -> dict[str, Any]:
+    files = [Path(__file__).with_name(f"{kind}_cases.jsonl") for kind in kinds]
+    lines = [line for path in files for line in path.read_text(encoding="utf-8").splitlines()]
+    return {case["name"]: case for case in map(json.loads, lines)}
+
+
+CASES = _read_cases("api", "agent", "report")
+GRANITE_CASES = _read_cases("granite")
+SMOLLM3_CASES = _read_cases("smollm3")
+_ALL_CASES = CASES | GRANITE_CASES | SMOLLM3_CASES
 
 
 async def check_case(deployment: Deployment, name: str, page_size: int) -> None:
     """Run one case. `page_size` is the number of tokens in a page (vLLM: block) of the engine's KV cache."""
-    case = CASES[name]
+    case = _ALL_CASES[name]
     if "after" in case:
         await check_case(deployment, case["after"], page_size)
     response = await deployment.http.request(

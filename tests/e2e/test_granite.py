@@ -1,0 +1,151 @@
+"""Granite 4.0 350M, which was trained to call tools, is steered correctly on each engine, also through faults.
+
+Scripted output cannot react to a grammar or to a suppressed token, so these tests need trained weights.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from tokenizers import Tokenizer
+
+from segue_cli.embedded.cluster import EngineName
+from segue_cli.embedded.models import default_cache, prepare
+from tests.e2e.support import kill, print_log
+from tests.e2e.test_remote import (
+    REPORT_HITS,
+    Answers,
+    assert_moved_once,
+    deploy_remote,
+    drain_first_worker,
+    held_answers,
+)
+from tests.support.answer_kinds import ChatStream
+from tests.support.api_cases import GRANITE_CASES, check_case
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
+from tests.support.engines import VLLM_032_V1, VLLM_BLOCK_SIZE
+from tests.support.output_gate import OutputGate
+from tests.support.vllm_server import VllmServer, vllm_servers
+
+pytestmark = pytest.mark.slow
+
+GRANITE = "ibm-granite/granite-4.0-350m"
+MAX_CONTEXT = 2_048
+HELD_AT = 17
+"""The output tokens before a fault. The strict call then has `{"city": "Z`, and would go on with an escape."""
+
+
+def unforced_call(question: str, name: str, description: str, parameter: str, *, strict: bool) -> dict[str, Any]:
+    """Return the fields of a chat in which the model decides whether to call a tool with one string."""
+    properties = {parameter: {"type": "string"}}
+    schema = {"type": "object", "properties": properties, "required": [parameter], "additionalProperties": False}
+    function = {"name": name, "description": description, "parameters": schema, "strict": strict}
+    return {
+        "messages": [{"role": "user", "content": question}],
+        "tools": [{"type": "function", "function": function}],
+        "max_tokens": 50,
+    }
+
+
+CALLS = {
+    "free": unforced_call("Send this message: ¡Hola! ¿Cómo estás?", "send", "Send a message.", "text", strict=False),
+    "strict": unforced_call(
+        "What is the weather in Zürich?", "get_weather", "Get the current weather in a city.", "city", strict=True
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Granite:
+    """Two workers of one engine. `servers` is empty unless that is the remote engine."""
+
+    deployment: Deployment
+    gate: OutputGate
+    servers: Sequence[VllmServer]
+
+
+@pytest.fixture(
+    scope="module",
+    params=["native", pytest.param("vllm", marks=pytest.mark.vllm), pytest.param("remote", marks=pytest.mark.vllm)],
+)
+async def granite(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Granite]:
+    engine: EngineName = request.param
+    gate = OutputGate(tmp_path_factory.mktemp("gate") / "gate")
+    async with AsyncExitStack() as stack:
+        servers: Sequence[VllmServer] = ()
+        if engine == "remote":
+            folder = await prepare(GRANITE, default_cache(), lambda _step, _fraction: None)
+            arguments = (REPORT_HITS, f"--served-model-name={GRANITE}", f"--max-model-len={MAX_CONTEXT}")
+            servers = await stack.enter_async_context(vllm_servers(VLLM_032_V1, folder, 2, *arguments, sink=print_log))
+            starting = deploy_remote(GRANITE, servers)
+        else:
+            # A closed gate is not a hung engine.
+            limits = RELAXED_WORKER_SETTINGS | {"max_context": str(MAX_CONTEXT), "engine_timeout_s": "900"}
+            settings = {"worker_settings": limits, "router_settings": RELAXED_ROUTER_SETTINGS}
+            starting = deploy(GRANITE, engine=engine, threads=1, sink=print_log, **settings)
+        with gate.on_all_workers():
+            deployment = await stack.enter_async_context(starting)
+        yield Granite(deployment, gate, servers)
+
+
+@pytest.fixture(scope="module")
+async def undisturbed(granite: Granite) -> Answers:
+    answers = {kind: ChatStream(fields) for kind, fields in CALLS.items()}
+    for answer in answers.values():
+        await answer.run(granite.deployment)
+        assert answer.served["attempts"] == 1
+    return answers
+
+
+def assert_moved_inside_the_call(deployment: Deployment, answers: Answers, undisturbed: Answers) -> None:
+    assert_moved_once(deployment, answers, HELD_AT)
+    tokenizer = Tokenizer.from_file(str(deployment.model_folder / "tokenizer.json"))
+    for kind, answer in answers.items():
+        resumed_at = answer.served["attempt_details"][-1]["resumed_at"]
+        before_fault = tokenizer.decode(answer.tokens[:resumed_at], skip_special_tokens=False)
+        assert before_fault.startswith("<tool_call>") and '"arguments"' in before_fault, before_fault
+        assert "}" not in before_fault and "ü" not in before_fault, before_fault
+        assert (answer.tokens, answer.text) == (undisturbed[kind].tokens, undisturbed[kind].text), kind
+    assert json.loads(answers["strict"].text) == {"city": "Zürich"}
+
+
+@pytest.mark.parametrize("name", GRANITE_CASES)
+async def test_api_case(granite: Granite, name: str) -> None:
+    await check_case(granite.deployment, name, VLLM_BLOCK_SIZE)  # None of the cases depends on the page size.
+
+
+async def test_an_answer_without_calls_reuses_the_prompt_of_one_with_calls(
+    granite: Granite, undisturbed: Answers
+) -> None:
+    deployment = granite.deployment
+    body = CALLS["free"] | {"tool_choice": "none", "temperature": 0, "max_tokens": 4}
+    response = await deployment.http.post(f"{deployment.cluster.base_url}/chat/completions", json=body)
+    answer = response.raise_for_status().json()
+    assert answer["choices"][0]["message"]["content"]
+    assert (
+        answer["usage"]["prompt_tokens_details"]["cached_tokens"] >= len(undisturbed["free"].prompt) - VLLM_BLOCK_SIZE
+    )
+
+
+@pytest.mark.long
+async def test_an_unforced_call_survives_a_drain(granite: Granite, undisturbed: Answers) -> None:
+    deployment = granite.deployment
+    async with held_answers(deployment, granite.gate, CALLS, HELD_AT) as answers:
+        await drain_first_worker(deployment, answers)
+    assert_moved_inside_the_call(deployment, answers, undisturbed)
+    await deployment.wait_until_healthy()
+
+
+async def test_an_unforced_call_survives_a_kill(granite: Granite, undisturbed: Answers) -> None:
+    """This test comes last, because a killed server does not return."""
+    deployment = granite.deployment
+    first_worker, _ = deployment.cluster.workers.values()
+    victim = granite.servers[0] if granite.servers else first_worker
+    async with held_answers(deployment, granite.gate, CALLS, HELD_AT) as answers:
+        await kill(victim.child)
+    assert_moved_inside_the_call(deployment, answers, undisturbed)
