@@ -1,7 +1,7 @@
 """The prompts, tool and schema that every client is tested with.
 
-The model is too small to decide well when to call a tool, so the tool loops force a call in their first step. The final
-answer must repeat `FORECAST`, which the model can know only from the tool's result.
+`MODEL` is too small to decide well when to call a tool, so the tool loops force a call in their first step. The final
+answer must repeat `FORECAST`, which the model can know only from the tool's result. `TOOL_MODEL` decides for itself.
 """
 
 from typing import Literal
@@ -9,6 +9,7 @@ from typing import Literal
 from pydantic import BaseModel
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TOOL_MODEL = "ibm-granite/granite-4.0-350m"
 MAX_TOKENS = 96
 SAMPLING = {"temperature": 0, "max_tokens": MAX_TOKENS}
 

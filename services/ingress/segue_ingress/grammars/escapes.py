@@ -64,7 +64,7 @@ def _strings(values: Iterable[object]) -> Iterator[str]:
 
 
 def _needs_lost_character(pattern: str) -> bool:
-    r"""Return whether every match has a lost character. Most patterns name one only to exclude it, as `[^\x00]` does."""
+    r"""Return whether every match has a lost character. A pattern may name one just to exclude it, as in `[^\x00]`."""
     if not _LOST_CHARACTER_IN_PATTERN.search(pattern):
         return False
     schema = {"type": "string", "allOf": [{"pattern": pattern}, {"pattern": f"^[^{_LOST}]*$"}]}
