@@ -109,4 +109,7 @@ async def test_the_tutorial_works_word_for_word(checkout: Path) -> None:
         await run(install)
         # The SDK is someone else's program, so it gets none of the developer's variables.
         result = await run(agent, {"HOME": str(checkout), "PATH": os.defpath})
-        assert "Lisbon" in result.stdout and f"```text\n{result.stdout}```" in page
+        call, reply = result.stdout.splitlines()
+        assert call == "get_weather('Zürich')"
+        assert "23 degrees" in reply
+        assert f"```text\n{result.stdout}```" in page
