@@ -1,6 +1,7 @@
 """The curl requests in the API pages get the status, and the fields, that the pages show.
 
-The tiny model's answers are random, so values are not compared. The pages on images and on tenants need other clusters.
+The tiny model's answers are random, so values are not compared, and a tool call is forced where a page shows one.
+The pages on images and on tenants need other clusters.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ pytestmark = [
 
 PAGES = ("api.md", "api/responses.md", "api/anthropic.md", "api/tools.md", "api/prompts.md")
 DOCUMENTED_URL = "http://127.0.0.1:8000"
-DOCUMENTED_MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
+DOCUMENTED_MODEL = "ibm-granite/granite-4.0-350m"
 SEPARATOR = "<next example>"
 PREAMBLE = """
 set -e -o pipefail
@@ -32,6 +33,11 @@ curl() { command curl --noproxy '*' --write-out '%{stderr}%{http_code} ' "$@"; }
 """
 # The contents of these objects depend on where the KV cache was, and on the arguments that the model wrote.
 VARYING_OBJECT = re.compile(r'"peer": \{.*?\}|(?<="input": )\{.*?\}', re.DOTALL)
+# For a marker of a call in a response, the `tool_choice` that forces a call in the same API.
+FORCING_TOOL_CHOICES = {
+    '"tool_calls"': '{"type": "function", "function": {"name": "get_weather"}}',
+    '"tool_use"': '{"type": "tool", "name": "get_weather"}',
+}
 
 
 class Example(NamedTuple):
@@ -44,6 +50,14 @@ def read_examples(page: str) -> list[Example]:
     text = (REPO_ROOT / "docs" / page).read_text()
     blocks = re.findall(r"```sh\n([^`]*)```(?:\n\n```(?:json|text)\n(.*?)```)?", text, re.DOTALL)
     return [Example(command, output) for command, output in blocks if "curl " in command]
+
+
+def command_for_tiny_model(example: Example) -> str:
+    """Return the example's command, with a forced call if its output shows one."""
+    for marker, tool_choice in FORCING_TOOL_CHOICES.items():
+        if marker in example.output:
+            return example.command.replace('"tools":', f'"tool_choice": {tool_choice}, "tools":')
+    return example.command
 
 
 def field_names(output: str) -> set[str]:
@@ -64,7 +78,7 @@ async def test_requests_get_the_documented_responses(deployment: Deployment, pag
     assert examples
     # One shell runs the whole page, because later examples use the variables of earlier ones.
     separate = f"echo '{SEPARATOR}'; echo '{SEPARATOR}' >&2\n"
-    script = separate.join(example.command for example in examples)
+    script = separate.join(command_for_tiny_model(example) for example in examples)
     script = script.replace(DOCUMENTED_URL, deployment.cluster.base_url.removesuffix("/v1"))
     script = script.replace(DOCUMENTED_MODEL, deployment.model)
     result = await run_command(["bash", "-c", PREAMBLE + script], TIMEOUT_S, cwd=tmp_path)
