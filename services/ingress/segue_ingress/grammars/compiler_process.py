@@ -32,7 +32,6 @@ from segue_ingress.child_process import limit_cpu, serve
 from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.errors import abbreviate
-from segue_ingress.grammars.escapes import ControlCharacterError
 from segue_ingress.grammars.grammar import build_grammar
 from segue_ingress.grammars.repair import Check, FaultyPartError, repair
 from segue_ingress.grammars.schemas import prepare_parameters, prepare_schema
@@ -68,8 +67,7 @@ def _compile_leniently(plan: OutputPlan, tokenizer: LLTokenizer) -> bytes:
     try:
         return _compile(plan, tokenizer)
     except Exception as error:
-        # Without the keyword that asks for a control character, the model would write a wrong value in its place.
-        if isinstance(error, MemoryError | ControlCharacterError) or not plan.tools:
+        if isinstance(error, MemoryError) or not plan.tools:
             raise
 
     # A tool's schema may be valid as JSON and still fail in the model's own format for calls.

@@ -1,11 +1,11 @@
 r"""Keep `\u` escapes out of constrained JSON strings, and find the schemas that would need one.
 
 llguidance lets a `\u` escape end only as a control character. A model that begins `Z\u00fcrich` would be made to write
-`Z\u0000rich`. Without such escapes, the model writes `Zürich`. llguidance's option to allow every `\u` escape is
+`Z\u0000rich`. Without such escapes, workers steer it to `Zürich`. llguidance's option to allow every `\u` escape is
 missing from version 1.7, which vLLM 0.32 pins.
 
 The price is that a string cannot contain the ASCII control characters that have no short escape. llguidance compiles a
-schema that demands one, and then meets a dead end in the middle of the answer:
+schema that demands one, and then leaves the character out or meets a dead end. Such a schema is therefore refused:
 
     >>> check_control_characters({"enum": ["\t", "\x1b[0m"]})  # doctest: +ELLIPSIS
     Traceback (most recent call last):
@@ -29,6 +29,8 @@ ALLOWED_ESCAPES = 'bfnrt\\"'
 _LOST = r"\x00-\x07\x0b\x0e-\x1f\x7f"  # The characters that only a `\u` escape can write, as a character class.
 _LOST_CHARACTER = re.compile(f"[{_LOST}]")
 _LOST_CHARACTER_IN_PATTERN = re.compile(rf"[{_LOST}]|\\[avxu]")  # A pattern may also name one by an escape.
+# The part of a pattern that matches one character: a class, an escape, or the character itself.
+_ATOM = re.compile(r"\[(?:\\.|[^\]\\])*\]|\\[xu]\{\w*\}|\\x\w{2}|\\u\w{4}|\\.|.", re.DOTALL)
 
 
 class ControlCharacterError(ValueError):
@@ -48,7 +50,7 @@ def check_control_characters(*nodes: Mapping[str, Any]) -> None:
             if _LOST_CHARACTER.search(text):
                 raise ControlCharacterError("value", text)
         pattern = node.get("pattern")
-        if isinstance(pattern, str) and _needs_lost_character(pattern):
+        if isinstance(pattern, str) and any(map(_matches_only_lost_characters, set(_ATOM.findall(pattern)))):
             raise ControlCharacterError("pattern", pattern)
 
 
@@ -63,9 +65,9 @@ def _strings(values: Iterable[object]) -> Iterator[str]:
             yield from _strings(value.values())
 
 
-def _needs_lost_character(pattern: str) -> bool:
-    r"""Return whether every match has a lost character. A pattern may name one just to exclude it, as in `[^\x00]`."""
-    if not _LOST_CHARACTER_IN_PATTERN.search(pattern):
+def _matches_only_lost_characters(atom: str) -> bool:
+    r"""Return True for `\x1b` or `[\x01\x02]`, but False for `[^\x00]` or `[\x00-\xff]`."""
+    if not _LOST_CHARACTER_IN_PATTERN.search(atom):
         return False
-    schema = {"type": "string", "allOf": [{"pattern": pattern}, {"pattern": f"^[^{_LOST}]*$"}]}
+    schema = {"type": "string", "allOf": [{"pattern": f"^{atom}$"}, {"pattern": f"^[^{_LOST}]$"}]}
     return "Unsatisfiable" in LLMatcher.validate_grammar(json.dumps({"grammars": [{"json_schema": schema}]}))

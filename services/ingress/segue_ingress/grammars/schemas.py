@@ -91,7 +91,7 @@ def json_grammar(prepared: Json) -> Json:
     Raises:
         ControlCharacterError: If the schema needs a character that such JSON cannot contain.
     """
-    check_control_characters(*subschemas(prepared))
+    check_control_characters(*_reachable_nodes(prepared))
     return {"json_schema": prepared}
 
 
@@ -124,6 +124,25 @@ def subschemas(node: object) -> Iterator[Json]:
                 yield from subschemas(list(value.values()))
             elif keyword in SCHEMAS_OR_LISTS:
                 yield from subschemas(value)
+
+
+def _reachable_nodes(root: Json) -> list[Json]:
+    """Return the nodes that a value may have to match: those outside the definitions, and the targets of references."""
+    nodes: dict[int, Json] = {}
+    anchors = [node for node in subschemas(root) if "$anchor" in node]  # `resolve` follows only pointers.
+    pending: list[object] = [root, *anchors]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, list):
+            pending += node
+        elif isinstance(node, dict) and id(node) not in nodes:
+            nodes[id(node)] = node
+            pending += [node.get(keyword) for keyword in SCHEMAS_OR_LISTS]
+            members = (node.get("properties"), node.get("patternProperties"))
+            pending += [list(each.values()) for each in members if isinstance(each, dict)]
+            if isinstance(node.get("$ref"), str):
+                pending.append(resolve(node["$ref"], root))
+    return list(nodes.values())
 
 
 def _standardize_in_place(node: Json) -> None:

@@ -3,6 +3,7 @@ r"""Constrained JSON has no `\u` escapes, and a schema that would need one is re
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -74,21 +75,24 @@ async def test_no_output_format_has_a_unicode_escape(schema: JsonSchema, answer:
         ({"enum": [",", "a\x1f"]}, r'value "a\u001f"'),
         ({"anyOf": [{"type": "null"}, {"const": {"keys": ["a\x7f"]}}]}, r'value "a\u007f"'),
         (STRING | {"pattern": r"^a[\x01\x02]$"}, r'pattern "^a[\\x01\\x02]$"'),
+        (STRING | {"pattern": r"^(a\u0001b|c)$"}, r'pattern "^(a\\u0001b|c)$"'),
+        ({"$ref": "#/properties/v/x", "x": {"const": "\x1b[0m"}}, r'value "\u001b[0m"'),
     ],
-    ids=["const", "enum", "nested", "pattern"],
+    ids=["const", "enum", "nested", "pattern", "alternative", "reference"],
 )
 async def test_a_schema_that_needs_a_control_character_is_refused(
     schema: dict[str, Any], named: str, strict: bool
 ) -> None:
-    plans = {
-        "response_format": OutputPlan(constraint=holding(schema, strict=strict)),
-        "tools": OutputPlan(tools={"f": holding(schema, strict=strict)}, forced=True),
-    }
-    for param, plan in plans.items():
+    faulty = holding(schema, strict=strict)
+    cases = [("response_format", "The output format", OutputPlan(constraint=faulty))]
+    for plan in plans_with(faulty, HERMES):
+        with_other_tool = replace(plan, tools={"other": holding(STRING), **plan.tools})
+        cases.append(("tools", "The schema of the tool 'f'", with_other_tool))
+    for param, part, plan in cases:
         with pytest.raises(ApiError) as refusal:
             await SharedGrammarCompiler().compile(plan, "t")
         assert (refusal.value.status, refusal.value.code, refusal.value.param) == (400, "invalid_schema", param)
-        assert f"the {named} needs a control character" in refusal.value.message
+        assert f"{part} cannot be enforced: the {named} needs a control character" in refusal.value.message
 
 
 @pytest.mark.parametrize(
@@ -97,11 +101,12 @@ async def test_a_schema_that_needs_a_control_character_is_refused(
         (HERMES, {"enum": ["\r\n", "\t"]}, "\r\n"),
         (HERMES, STRING | {"pattern": r"^[^\x00-\x1f]+$"}, "ü"),
         (HERMES, STRING | {"default": "\x00", "examples": ["\x1b"]}, "a"),
+        (HERMES, STRING | {"$defs": {"unused": {"const": "\x00"}}}, "a"),
         (HERMES, {"const": {"\x01": 1}}, {"\x01": 1}),
         (QWEN3_CODER, {"const": "\x1b[0m"}, "\x1b[0m"),
         (GEMMA4, {"type": "array", "items": {"const": "\x1b[0m"}}, ["\x1b[0m"]),
     ],
-    ids=["short escapes", "excluded", "annotations", "a key", "between tags", "raw string"],
+    ids=["short escapes", "excluded", "annotations", "unused", "a key", "between tags", "raw string"],
 )
 async def test_a_control_character_that_needs_no_unicode_escape_is_allowed(
     call_format: CallFormat, schema: dict[str, Any], value: object
