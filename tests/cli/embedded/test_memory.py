@@ -14,13 +14,20 @@ from segue_cli.embedded.cluster import START_ERRORS, Cluster, ClusterSpec
 
 GB = 1_000_000_000
 SMALL = 352_000_000  # The parameters of the default model.
+EMBEDDINGS = 103_000_000
 LARGE = 3_075_000_000
 
 
 def write_model(folder: Path, parameters: int) -> Path:
     """Write 16-bit weights as a sparse file, which takes no space."""
     folder.mkdir()
-    header = json.dumps({"weight": {"dtype": "BF16", "shape": [parameters], "data_offsets": [0, 2 * parameters]}})
+    tensors = {"model.embed_tokens.weight": (0, EMBEDDINGS), "model.layers.weight": (EMBEDDINGS, parameters)}
+    header = json.dumps(
+        {
+            name: {"dtype": "BF16", "shape": [end - start], "data_offsets": [2 * start, 2 * end]}
+            for name, (start, end) in tensors.items()
+        }
+    )
     file = folder / "model.safetensors"
     file.write_bytes(len(header).to_bytes(8, "little") + header.encode())
     os.truncate(file, file.stat().st_size + 2 * parameters)
@@ -67,7 +74,12 @@ async def test_fewer_workers_are_not_suggested_if_none_fits(machine: Machine) ->
 
 
 async def test_a_containers_limit_counts(machine: Machine) -> None:
-    assert "has 4.0 GB" in await machine.refusal([SMALL], memory_gb=64, limit_gb=4)
+    refusal = await machine.refusal([SMALL], memory_gb=64, limit_gb=5)
+    assert "at least 5.4 GB" in refusal and "has 5.0 GB" in refusal
+
+
+async def test_the_suggested_workers_have_headroom(machine: Machine) -> None:
+    assert "`--workers 7`" in await machine.refusal([SMALL], memory_gb=24, workers=12)
 
 
 async def test_the_workers_of_all_models_count(machine: Machine) -> None:
