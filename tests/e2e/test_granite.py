@@ -37,13 +37,18 @@ pytestmark = pytest.mark.slow
 GRANITE = "ibm-granite/granite-4.0-350m"
 MAX_CONTEXT = 2_048
 HELD_AT = 17
-"""The output tokens before a fault. The strict call then has `{"city": "Z`, and would go on with an escape."""
+"""The output tokens before a fault. The strict call then has `{"city": "M`, and would go on with an escape."""
 
 
 def unforced_call(question: str, name: str, description: str, parameter: str, *, strict: bool) -> dict[str, Any]:
     """Return the fields of a chat in which the model decides whether to call a tool with one string."""
-    properties = {parameter: {"type": "string"}}
-    schema = {"type": "object", "properties": properties, "required": [parameter], "additionalProperties": False}
+    schema = {  # As the OpenAI Agents SDK writes it.
+        "properties": {parameter: {"title": parameter.title(), "type": "string"}},
+        "required": [parameter],
+        "title": f"{name}_args",
+        "type": "object",
+        "additionalProperties": False,
+    }
     function = {"name": name, "description": description, "parameters": schema, "strict": strict}
     return {
         "messages": [{"role": "user", "content": question}],
@@ -55,7 +60,7 @@ def unforced_call(question: str, name: str, description: str, parameter: str, *,
 CALLS = {
     "free": unforced_call("Send this message: ¡Hola! ¿Cómo estás?", "send", "Send a message.", "text", strict=False),
     "strict": unforced_call(
-        "What is the weather in Zürich?", "get_weather", "Get the current weather in a city.", "city", strict=True
+        "What is the weather in Málaga?", "get_weather", "Get the current weather in a city.", "city", strict=True
     ),
 }
 
@@ -109,9 +114,9 @@ def assert_moved_inside_the_call(deployment: Deployment, answers: Answers, undis
         resumed_at = answer.served["attempt_details"][-1]["resumed_at"]
         before_fault = tokenizer.decode(answer.tokens[:resumed_at], skip_special_tokens=False)
         assert before_fault.startswith("<tool_call>") and '"arguments"' in before_fault, before_fault
-        assert "}" not in before_fault and "ü" not in before_fault, before_fault
+        assert "}" not in before_fault and "á" not in before_fault, before_fault
         assert (answer.tokens, answer.text) == (undisturbed[kind].tokens, undisturbed[kind].text), kind
-    assert json.loads(answers["strict"].text) == {"city": "Zürich"}
+    assert json.loads(answers["strict"].text) == {"city": "Málaga"}  # The mask alone gives "Mlaga".
 
 
 @pytest.mark.parametrize("name", GRANITE_CASES)

@@ -169,13 +169,13 @@ class Sampling:
     def with_suppression_as_bias(self, max_biased_tokens: float = math.inf) -> Sampling:
         """Return these parameters with `suppress_tokens` added to `logit_bias`, unless that would become too long.
 
-        >>> sampling = Sampling(logit_bias=((7, 1.0),), suppress_tokens=(3, 7))
+        >>> sampling = Sampling(logit_bias=((7, 1.0),), suppress_tokens=(3,))
         >>> sampling.with_suppression_as_bias().logit_bias
         ((3, -100.0), (7, 1.0))
         >>> sampling.with_suppression_as_bias(max_biased_tokens=1).logit_bias
         ((7, 1.0),)
         """
-        bias = dict.fromkeys(self.suppress_tokens, _SUPPRESSION_BIAS) | dict(self.logit_bias)
+        bias = dict(self.logit_bias) | dict.fromkeys(self.suppress_tokens, _SUPPRESSION_BIAS)
         if not self.suppress_tokens or len(bias) > max_biased_tokens:
             return self
         return replace(self, logit_bias=tuple(sorted(bias.items())))

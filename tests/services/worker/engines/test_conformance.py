@@ -225,12 +225,12 @@ async def test_min_tokens_counts_the_output_of_all_attempts(driver: Driver) -> N
 
 
 @needs_model
-async def test_a_suppressed_token_is_not_generated_unless_it_has_a_bias(driver: Driver) -> None:
+async def test_a_suppressed_token_is_not_generated_despite_a_bias(driver: Driver) -> None:
     (favourite,) = (await driver.generate(prompt(20), max_new_tokens=1)).tokens
     suppressing = Sampling(suppress_tokens=(favourite,))
     assert favourite not in (await driver.generate(prompt(20), sampling=suppressing)).tokens
     biased = Sampling(suppress_tokens=(favourite,), logit_bias=((favourite, 1.0),))
-    assert (await driver.generate(prompt(20), max_new_tokens=1, sampling=biased)).tokens == (favourite,)
+    assert (await driver.generate(prompt(20), max_new_tokens=1, sampling=biased)).tokens != (favourite,)
 
 
 @pytest.mark.matrix

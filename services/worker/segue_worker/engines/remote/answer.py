@@ -29,6 +29,7 @@ from llguidance import LLTokenizer
 
 from segue.protocol.messages import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest
 from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.escapes import EscapeTokens
 from segue_worker.engines.grammar import Grammar, allows, only_token, unpack, validate_grammar
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import (
@@ -36,6 +37,7 @@ from segue_worker.engines.remote.completions import (
     CompletionEvent,
     Json,
     ServerError,
+    favour_non_ascii,
     read_event,
     request_body,
     restrict_first_token,
@@ -56,6 +58,7 @@ class Server:
         capabilities: The results of the startup probes.
         grammar_tokenizer: The model's tokenizer, or None if llguidance cannot use it.
         grammar_threads: The threads that compile grammars and compute masks.
+        escape_tokens: The tokens of the rule for a forbidden escape.
     """
 
     client: Client
@@ -64,6 +67,7 @@ class Server:
     capabilities: Capabilities
     grammar_tokenizer: LLTokenizer | None
     grammar_threads: ThreadPoolExecutor
+    escape_tokens: EscapeTokens
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,8 +151,7 @@ class Answer:
         self._prompt_logprobs = NO_PROMPT_LOGPROBS
         # This starts as the probes' result, and turns False if the server ignores a grammar for this answer.
         self._server_follows_grammar = server.capabilities.follows_grammars
-        # Whether the last request ended at a forbidden token, which has not been replaced yet.
-        self._is_at_forbidden_token = False
+        self._forbidden_token: int | None = None  # The token that ended the last request, until it is replaced.
         self._finish_reason: FinishReason | None = None  # None until the answer ends, which `_emit` usually detects.
 
     async def generate(
@@ -159,7 +162,8 @@ class Answer:
         Each round of the loop takes the first of these cases that applies:
 
         1. The grammar allows only one token. It is emitted without a request.
-        2. A forbidden token must be replaced, and the server ignores grammars. A request for one token replaces it.
+        2. A forbidden token must be replaced, and either it is an escape or the server ignores grammars. A request for
+           one token replaces it.
         3. The rest of the answer is requested. The request ends early if a token fails a check.
 
         Args:
@@ -183,13 +187,17 @@ class Answer:
             forced = await self._forced_token()
             if forced is not None:
                 await self._advance_grammar((forced,))
-                self._is_at_forbidden_token = False
+                self._forbidden_token = None
                 self._emit(CompletionEvent(tokens=(forced,)))
-            elif self._is_at_forbidden_token and not self._server_follows_grammar:
+            elif self._is_at_escape or (self._forbidden_token is not None and not self._server_follows_grammar):
                 await self._request_one_token()
             else:
                 await self._request_remainder()
         return self._finish_reason
+
+    @property
+    def _is_at_escape(self) -> bool:
+        return self._forbidden_token in self._server.escape_tokens.escapes
 
     def _start_grammar(self) -> None:
         server = self._server
@@ -229,20 +237,23 @@ class Answer:
             # If nothing was emitted, the first token was forbidden, so the server has ignored the mask.
             self._server_follows_grammar = len(self.output) > output_length
         else:
-            # A new answer runs under the server's own grammar. It ends early only if the server ignores that grammar,
-            # as a reasoning parser can for prompts that the probes did not cover.
+            # A new answer runs under the server's own grammar. It ends early at an escape that only the worker forbids.
+            # It also does if the server ignores that grammar, as a reasoning parser can for some prompts.
             await self._run_request(completion, body_has_grammar=True)
             if self._finish_reason is None:  # The request ended early, at a forbidden token.
-                self._server_follows_grammar = False
+                # No answer begins with an escape. In the middle of one, a later request tells the two causes apart.
+                self._server_follows_grammar = bool(self.output)
                 # Advancing by no tokens only computes the current mask, which the checks so far have not needed.
                 self._grammar.advance()
 
     async def _request_one_token(self) -> None:
-        """Replace a forbidden token on a server that does not follow grammars."""
+        """Replace a forbidden token, with a restriction or a bias that must not apply to the tokens after it."""
         completion = await self._restricted(self._next_completion(), restrict_to_one_token)
+        if self._is_at_escape and self._server.capabilities.takes_logit_bias:
+            completion = replace(completion, body=favour_non_ascii(completion.body, self._server.escape_tokens))
         with suppress(InvalidJobError):  # A large mask is sent as a grammar, which such a server may refuse.
             await self._run_request(completion)
-        if self._is_at_forbidden_token:  # There was no replacement, or it was forbidden too.
+        if self._forbidden_token is not None:  # There was no replacement, or it was forbidden too.
             raise self._grammar_ignored()
 
     def _grammar_ignored(self) -> InvalidJobError:
@@ -295,8 +306,8 @@ class Answer:
     async def _run_request(self, completion: _Completion, *, body_has_grammar: bool = False) -> None:
         """Send one request and emit its tokens. Returning early closes the connection, which aborts the request.
 
-        Afterwards, `_finish_reason` is set if the answer is complete, and `_is_at_forbidden_token` says whether the
-        grammar has ended the request.
+        Afterwards, `_finish_reason` is set if the answer is complete, and `_forbidden_token` if the grammar has ended
+        the request.
 
         `body_has_grammar` says that the body has the job's whole grammar, and not just a mask for the first token.
         """
@@ -324,7 +335,7 @@ class Answer:
                 if event.tokens:
                     self.is_delayed = True  # The check may wait for the grammar threads.
                     check = await self._check_and_consume(event.tokens, completion.repeat_finder, body_has_grammar)
-                    self._is_at_forbidden_token = check.found_forbidden
+                    self._forbidden_token = event.tokens[check.kept] if check.found_forbidden else None
                     if check.found_forbidden or check.found_repeat:  # `generate` continues with a new request.
                         kept = check.kept
                         self._emit(replace(event, tokens=event.tokens[:kept], logprobs=event.logprobs[:kept]))

@@ -30,6 +30,7 @@ from segue.protocol.messages import SamplingFeature
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue_worker.engines.base import EngineInfo, catalog_groups
+from segue_worker.engines.escapes import EscapeTokens
 from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.remote.answer import Server
 from segue_worker.engines.remote.client import Client
@@ -113,6 +114,7 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
         capabilities=capabilities,
         grammar_tokenizer=grammar_tokenizer,
         grammar_threads=grammar_threads,
+        escape_tokens=await asyncio.to_thread(EscapeTokens.of, grammar_tokenizer, files.vocab),
     )
     return RemoteEngine(info, server, settings.effective_engine_timeout_s)
 

@@ -10,6 +10,7 @@ import pytest
 
 from segue.protocol.messages import FinishReason, Sampling
 from segue_worker.engines.base import JobEnded, TokensGenerated
+from segue_worker.engines.escapes import NON_ASCII_BIAS, EscapeTokens
 from tests.services.worker.engines.driver import Driver, Run, prompt
 from tests.services.worker.engines.remote.jobs import driving, ending, start
 from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer, first_tokens
@@ -61,6 +62,29 @@ async def test_an_undisturbed_answer_is_one_request_with_the_servers_grammar_and
     assert CALLS in call.body["structured_outputs"]["grammar"]
     assert call.body["presence_penalty"] == 1.0 and "logit_bias" not in call.body
     assert run.tokens == (TEXT, TEXT, STOP) and server.calls.empty()
+
+
+@pytest.mark.parametrize("takes_bias", [True, False])
+async def test_a_forbidden_escape_is_replaced_with_a_bias_for_one_token(
+    server: ScriptedServer, monkeypatch: pytest.MonkeyPatch, takes_bias: bool
+) -> None:
+    escape, letter, umlaut = 20, 11, 12
+    monkeypatch.setattr(EscapeTokens, "of", lambda *_: EscapeTokens(escapes=[escape], non_ascii=[umlaut]))
+    server.takes_logit_bias = takes_bias
+    async with driving(server) as driver:
+        fields = {"sampling": Sampling(grammar=CALLS), "stop_token_ids": (STOP,), "non_preemptible": True}
+        run, first = await start(driver, server, **fields)
+        first.tokens(4, 10, escape)
+        replacement = await server.calls.get()
+        replacement.finish(umlaut)
+        rest = await server.calls.get()
+        rest.finish(STOP, reason="stop")
+        assert (await driver.finish(run)).tokens == (4, 10, umlaut, 5, STOP)
+
+    assert (replacement.body["max_tokens"], replacement.body["allowed_token_ids"]) == (1, [letter, umlaut])
+    expected_bias = {str(escape): -100, str(umlaut): NON_ASCII_BIAS} if takes_bias else None
+    assert replacement.body.get("logit_bias") == expected_bias
+    assert "logit_bias" not in rest.body and "structured_outputs" in rest.body
 
 
 async def test_a_resumed_answer_that_follows_its_grammar_is_one_request(driver: Driver, server: ScriptedServer) -> None:

@@ -145,7 +145,7 @@ def check_rope(config: PreTrainedConfig, parameters: Mapping[str, Any], family: 
 
 
 def _check_dense_granite(fields: Mapping[str, Any]) -> None:
-    """Refuse a Granite 4 that has Mamba layers, experts, or no RoPE, as it does if these config fields are missing."""
+    """Refuse a Granite 4 with Mamba layers, experts or no RoPE. A missing field has such a default in transformers."""
     layer_types = fields.get("layer_types") or fields.get("layers_block_type") or ["mamba"]
     if "mamba" in layer_types or "linear_attention" in layer_types:  # transformers renames the first to the second.
         raise _unsupported(_GRANITE4, "Mamba layers")

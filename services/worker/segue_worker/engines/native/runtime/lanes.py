@@ -18,6 +18,7 @@ from torch import Tensor
 
 from segue.protocol.messages import NO_PROMPT_LOGPROBS, FinishReason
 from segue_worker.engines.base import EngineEvent, JobEnded, TokensGenerated
+from segue_worker.engines.escapes import NON_ASCII_BIAS, EscapeTokens
 from segue_worker.engines.grammar import Grammar, unpack
 from segue_worker.engines.native.attention.step import TokenSpan
 from segue_worker.engines.native.runtime.logprobs import PromptScorer, token_logprobs
@@ -100,16 +101,22 @@ class Lane:
             self.index, self.computed, self.tokens[self.computed : end].tolist(), needs_logits=end == len(self.tokens)
         )
 
-    def sample(self, logits: Tensor, argmax: int) -> list[EngineEvent]:
+    def sample(self, logits: Tensor, argmax: int, escape_tokens: EscapeTokens) -> list[EngineEvent]:
         """Append the next token, given its `[vocab]` logits and their argmax, and end the job if it is the last."""
         sampler = self._sampler
         assignment = self.job.assignment
         request = self.job.request
 
-        # Greedy decoding without penalties or bias reuses the argmax, which the loop computes for the whole batch.
         allowed = self._allowed_tokens(len(logits))
-        takes_argmax = sampler.takes_argmax and (allowed is None or allowed[argmax])
-        token = argmax if takes_argmax else sampler.sample(logits, len(self.tokens), allowed)
+        allows_argmax = allowed is None or allowed[argmax]
+        biased_logits = logits
+        if not allows_argmax and argmax in escape_tokens.escapes:
+            biased_logits = logits.clone()
+            biased_logits[escape_tokens.non_ascii] += NON_ASCII_BIAS
+
+        # Greedy decoding without penalties or bias reuses the argmax, which the loop computes for the whole batch.
+        takes_argmax = sampler.takes_argmax and allows_argmax
+        token = argmax if takes_argmax else sampler.sample(biased_logits, len(self.tokens), allowed)
         sampler.advance(token)
         self.tokens.append(token)
         self.generated += 1
