@@ -40,16 +40,32 @@ HELD_AT = 17
 """The output tokens before a fault. The strict call then has `{"city": "M`, and would go on with an escape."""
 
 
-def unforced_call(question: str, name: str, description: str, parameter: str, *, strict: bool) -> dict[str, Any]:
-    """Return the fields of a chat in which the model decides whether to call a tool with one string."""
-    schema = {  # As the OpenAI Agents SDK writes it.
-        "properties": {parameter: {"title": parameter.title(), "type": "string"}},
-        "required": [parameter],
-        "title": f"{name}_args",
+SEND = {
+    "name": "send",
+    "description": "Send a message.",
+    "parameters": {
+        "type": "object",
+        "properties": {"text": {"type": "string"}},
+        "required": ["text"],
+        "additionalProperties": False,
+    },
+}
+GET_WEATHER = {  # As the OpenAI Agents SDK writes it.
+    "name": "get_weather",
+    "description": "Get the current weather in a city.",
+    "parameters": {
+        "properties": {"city": {"title": "City", "type": "string"}},
+        "required": ["city"],
+        "title": "get_weather_args",
         "type": "object",
         "additionalProperties": False,
-    }
-    function = {"name": name, "description": description, "parameters": schema, "strict": strict}
+    },
+    "strict": True,
+}
+
+
+def unforced_call(question: str, function: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a chat in which the model decides whether to call a function."""
     return {
         "messages": [{"role": "user", "content": question}],
         "tools": [{"type": "function", "function": function}],
@@ -58,10 +74,8 @@ def unforced_call(question: str, name: str, description: str, parameter: str, *,
 
 
 CALLS = {
-    "free": unforced_call("Send this message: ¡Hola! ¿Cómo estás?", "send", "Send a message.", "text", strict=False),
-    "strict": unforced_call(
-        "What is the weather in Málaga?", "get_weather", "Get the current weather in a city.", "city", strict=True
-    ),
+    "free": unforced_call("Send this message: ¡Hola! ¿Cómo estás?", SEND),
+    "strict": unforced_call("What is the weather in Málaga?", GET_WEATHER),
 }
 
 
@@ -98,21 +112,27 @@ async def granite(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
         yield Granite(deployment, gate, servers)
 
 
+def decode(deployment: Deployment, tokens: list[int]) -> str:
+    tokenizer = Tokenizer.from_file(str(deployment.model_folder / "tokenizer.json"))
+    return tokenizer.decode(tokens, skip_special_tokens=False)
+
+
 @pytest.fixture(scope="module")
 async def undisturbed(granite: Granite) -> Answers:
     answers = {kind: ChatStream(fields) for kind, fields in CALLS.items()}
     for answer in answers.values():
         await answer.run(granite.deployment)
         assert answer.served["attempts"] == 1
+        # The ingress holds back arguments that are written as one string, so a test could not wait for their start.
+        assert '"arguments": {' in decode(granite.deployment, answer.tokens), answer
     return answers
 
 
 def assert_moved_inside_the_call(deployment: Deployment, answers: Answers, undisturbed: Answers) -> None:
     assert_moved_once(deployment, answers, HELD_AT)
-    tokenizer = Tokenizer.from_file(str(deployment.model_folder / "tokenizer.json"))
     for kind, answer in answers.items():
         resumed_at = answer.served["attempt_details"][-1]["resumed_at"]
-        before_fault = tokenizer.decode(answer.tokens[:resumed_at], skip_special_tokens=False)
+        before_fault = decode(deployment, answer.tokens[:resumed_at])
         assert before_fault.startswith("<tool_call>") and '"arguments"' in before_fault, before_fault
         assert "}" not in before_fault and "á" not in before_fault, before_fault
         assert (answer.tokens, answer.text) == (undisturbed[kind].tokens, undisturbed[kind].text), kind
