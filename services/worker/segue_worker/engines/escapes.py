@@ -22,6 +22,8 @@ NON_ASCII_BIAS = 6.0
 A bias above 10 overrules sensible tokens too: `Mon` `tréal` becomes `Mon` `Ã`.
 """
 
+# A remote server's grammar allows no other beginning, such as `\ud`, so its worker would see one only after a resume.
+_ESCAPES = (rb"\u", rb"\u0", rb"\u00")
 _NON_ASCII_FIRST_BYTES = range(0xC2, 0xF5)  # In UTF-8 (RFC 3629).
 
 
@@ -30,7 +32,7 @@ class EscapeTokens:
     r"""The tokens of one vocabulary that the rule concerns, in ascending order.
 
     Attributes:
-        escapes: The tokens that begin with `\u`. If there are none, the rule never applies.
+        escapes: The tokens that begin an escape, such as `\u`. If there are none, the rule never applies.
         non_ascii: The tokens that begin with a non-ASCII character.
     """
 
@@ -44,6 +46,6 @@ class EscapeTokens:
             return cls(escapes=[], non_ascii=[])
         texts = [tokenizer.decode_bytes([token]) for token in range(min(vocab, tokenizer.vocab_size))]
         return cls(
-            escapes=[token for token, text in enumerate(texts) if text.startswith(rb"\u")],
+            escapes=[token for token, text in enumerate(texts) if text in _ESCAPES],
             non_ascii=[token for token, text in enumerate(texts) if text and text[0] in _NON_ASCII_FIRST_BYTES],
         )

@@ -25,6 +25,8 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+import numpy as np
+import numpy.typing as npt
 from llguidance import LLTokenizer
 
 from segue.protocol.messages import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest
@@ -233,9 +235,9 @@ class Answer:
         elif completion.remainder.resumed:  # There is output from an earlier attempt or an earlier request.
             # In the middle of an answer, the server can be restricted only for its first token.
             output_length = len(self.output)
-            await self._run_request(await self._restricted(completion, restrict_first_token))
-            # If nothing was emitted, the first token was forbidden, so the server has ignored the mask.
-            self._server_follows_grammar = len(self.output) > output_length
+            await self._run_request(await self._restricted(completion, self._restrict_but_allow_escapes))
+            # If nothing was emitted, the first token was forbidden. Unless it is an escape, the mask was ignored.
+            self._server_follows_grammar = len(self.output) > output_length or self._is_at_escape
         else:
             # A new answer runs under the server's own grammar. It ends early at an escape that only the worker forbids.
             # It also does if the server ignores that grammar, as a reasoning parser can for some prompts.
@@ -245,6 +247,11 @@ class Answer:
                 self._server_follows_grammar = bool(self.output)
                 # Advancing by no tokens only computes the current mask, which the checks so far have not needed.
                 self._grammar.advance()
+
+    def _restrict_but_allow_escapes(self, body: Json, mask: npt.NDArray[np.bool_]) -> Json:
+        """Restrict the first token as the server's own grammar would, so that the model can still prefer an escape."""
+        mask[self._server.escape_tokens.escapes] = True
+        return restrict_first_token(body, mask)
 
     async def _request_one_token(self) -> None:
         """Replace a forbidden token, with a restriction or a bias that must not apply to the tokens after it."""

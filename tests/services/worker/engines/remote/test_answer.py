@@ -73,7 +73,7 @@ async def test_a_forbidden_escape_is_replaced_with_a_bias_for_one_token(
     server.takes_logit_bias = takes_bias
     async with driving(server) as driver:
         fields = {"sampling": Sampling(grammar=CALLS), "stop_token_ids": (STOP,), "non_preemptible": True}
-        run, first = await start(driver, server, **fields)
+        run, first = await start(driver, server, max_new_tokens=10, **fields)
         first.tokens(4, 10, escape)
         replacement = await server.calls.get()
         replacement.finish(umlaut)
@@ -85,6 +85,25 @@ async def test_a_forbidden_escape_is_replaced_with_a_bias_for_one_token(
     expected_bias = {str(escape): -100, str(umlaut): NON_ASCII_BIAS} if takes_bias else None
     assert replacement.body.get("logit_bias") == expected_bias
     assert "logit_bias" not in rest.body and "structured_outputs" in rest.body
+
+
+async def test_a_resumed_answer_may_begin_with_an_escape(
+    server: ScriptedServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    escape, umlaut = 20, 12
+    monkeypatch.setattr(EscapeTokens, "of", lambda *_: EscapeTokens(escapes=[escape], non_ascii=[umlaut]))
+    async with driving(server) as driver:
+        run, first = await resume(driver, server, (4, 10), grammar=CALLS)
+        first.tokens(escape)
+        replacement = await server.calls.get()
+        replacement.finish(umlaut)
+        rest = await server.calls.get()
+        rest.finish(STOP, reason="stop")
+        assert (await driver.finish(run)).tokens == (umlaut, 5, STOP)
+
+    assert first_tokens(first.body) == [11, umlaut, escape]
+    assert replacement.body["logit_bias"][str(umlaut)] == NON_ASCII_BIAS
+    assert "structured_outputs" in rest.body, "the escape was taken for a sign that the server ignores masks"
 
 
 async def test_a_resumed_answer_that_follows_its_grammar_is_one_request(driver: Driver, server: ScriptedServer) -> None:
