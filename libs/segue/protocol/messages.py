@@ -120,6 +120,7 @@ class ResultStatus(IntEnum):
     FAILED = 3  # The router may retry on another worker.
     INVALID = 4  # The worker refuses the request. Only an attempt that continued an answer is retried elsewhere.
     PREEMPTED = 5
+    FULL = 6  # The remote engine's server had no room for the request.
 
 
 class StatusCode(IntEnum):
@@ -614,6 +615,7 @@ class Result:
     timings: Timings = Timings()
     heartbeat: int = 0
     lost_images: tuple[str, ...] = ()  # Digests of the images that are missing or corrupt in the bucket.
+    has_nan: bool = False  # The assignment has FAILED because the model's output contained NaN.
 
 
 @dataclass(frozen=True, slots=True)
@@ -760,6 +762,7 @@ class CrashReport:
 
     epoch: int
     prompts: tuple[int, ...] = ()
+    may_be_kill: bool = False  # The worker cannot tell its engine's crash from a kill.
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,7 @@ from segue.service.startup import startup_phase, wait_for_dependency
 from segue.tunnel.grpc_carrier import with_attach
 from segue_worker.endpoint.address import advertised_address, check_advertised_address
 from segue_worker.endpoint.registration import CatalogUnreachableError, Registration
-from segue_worker.engines.base import Engine
+from segue_worker.engines.base import Engine, EngineFailed
 from segue_worker.engines.echo.engine import EchoEngine
 from segue_worker.engines.vllm.serve_command import adopt_serve_command
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError
@@ -158,7 +158,7 @@ async def _catch_up(cleaner: CacheCleaner, settings: WorkerSettings) -> None:
 async def _exit_if_hung(worker: Worker, service: Service) -> None:
     """Report a hang to the routers as a crash, and exit without a drain, which would wait for the device."""
     problem = await worker.watchdog.wait_for_hang()
-    worker.report_engine_failure()
+    worker.report_engine_failure(EngineFailed())
     await worker.attach.wait_closed(_CRASH_REPORT_TIMEOUT_S)
     await service.abort(problem)
 

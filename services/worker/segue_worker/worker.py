@@ -29,7 +29,7 @@ from segue_worker.endpoint.observer import Observer
 from segue_worker.endpoint.registration import Registration
 from segue_worker.endpoint.servicer import WorkerServicer
 from segue_worker.endpoint.watchdog import EngineWatchdog
-from segue_worker.engines.base import Engine
+from segue_worker.engines.base import Engine, EngineFailed
 from segue_worker.kv_transfer.base import KVStorage
 from segue_worker.kv_transfer.restore.manager import RestoreManager
 from segue_worker.settings import WorkerSettings
@@ -161,12 +161,12 @@ class Worker:
             self.interpreter.expire_drain()
             raise group.exceptions[0] from None
 
-    def report_engine_failure(self) -> None:
+    def report_engine_failure(self, failure: EngineFailed) -> None:
         """Tell every connected router that the engine has died or hung, and which prompts may be the cause."""
         offers = self.machine.offers_in_first_step()
         # `prompt_key` is the router's hash of the prompt. A direct call has none.
         prompts = tuple(sorted({offer.prompt_key for offer in offers if offer.prompt_key}))
-        self.attach.report_crash(CrashReport(self.machine.epoch, prompts))
+        self.attach.report_crash(CrashReport(self.machine.epoch, prompts, failure.may_be_kill))
         for offer in offers:
             request = offer.request
             owner = tenancy.owner(request.tenant_salt) if request.tenant_salt else ""

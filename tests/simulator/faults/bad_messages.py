@@ -113,6 +113,7 @@ def _bad_attempt_message(router: RouterNode, selector: int) -> bool:
         # These must take effect: they look like a failure or a preemption that overtook the acceptance.
         choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.FAILED, error="device error")))
         choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.PREEMPTED)))
+        choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.FULL)))
 
     choice = choices[selector % len(choices)]
     if isinstance(choice, TokenRun):

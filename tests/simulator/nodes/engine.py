@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import Protocol
 
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.protocol.messages import AssignmentId, FinishReason, GenerationRequest, Offer, Tier, TierTokens
+from segue.protocol.messages import AssignmentId, FinishReason, GenerationRequest, Offer, ResultStatus, Tier, TierTokens
 from segue_router.controller.handovers import stream_id
 from segue_worker.controller import events
 from segue_worker.paging.ranges import CheckpointRange
@@ -186,13 +186,14 @@ class Engine:
         self._schedule_step(job, delay_ms, self._quiesce)
 
     def inject_error(self, selector: int) -> bool:
-        """Fail one job, and return False if there is none. An odd `selector` prefers a queued job, which is rarer."""
+        """Fail or refuse a job, and return False if there is none. An odd `selector` prefers a queued job."""
         jobs = self._jobs_in(_Stage.QUEUED, _Stage.PREFILL, _Stage.DECODE)
         if selector % 2:
             jobs = self._jobs_in(_Stage.QUEUED) or jobs
         if jobs:
             job = jobs[selector // 2 % len(jobs)]
-            self._end(job, events.RunFailed(job.assignment, "device error"))
+            status = ResultStatus.FAILED if selector % 3 else ResultStatus.FULL
+            self._end(job, events.RunFailed(job.assignment, "device error or full server", status))
         return bool(jobs)
 
     def shut_down(self) -> None:

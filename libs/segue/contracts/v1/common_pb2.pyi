@@ -47,6 +47,7 @@ class ResultStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RESULT_STATUS_FAILED: _ClassVar[ResultStatus]
     RESULT_STATUS_INVALID: _ClassVar[ResultStatus]
     RESULT_STATUS_PREEMPTED: _ClassVar[ResultStatus]
+    RESULT_STATUS_FULL: _ClassVar[ResultStatus]
 TIER_UNSPECIFIED: Tier
 TIER_GPU: Tier
 TIER_INFLIGHT: Tier
@@ -76,6 +77,7 @@ RESULT_STATUS_CANCELLED: ResultStatus
 RESULT_STATUS_FAILED: ResultStatus
 RESULT_STATUS_INVALID: ResultStatus
 RESULT_STATUS_PREEMPTED: ResultStatus
+RESULT_STATUS_FULL: ResultStatus
 
 class Sampling(_message.Message):
     __slots__ = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "presence_penalty", "frequency_penalty", "logit_bias", "logprobs", "grammar", "seed", "min_tokens", "prompt_logprobs", "suppress_tokens")

@@ -63,12 +63,14 @@ class Offer(_message.Message):
     def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., tenant_weight: _Optional[float] = ..., suspect: _Optional[bool] = ..., shared_tokens: _Optional[int] = ..., starved_ms: _Optional[int] = ..., reserve_if_declined: _Optional[bool] = ..., prompt_key: _Optional[int] = ...) -> None: ...
 
 class CrashReport(_message.Message):
-    __slots__ = ("epoch", "prompts")
+    __slots__ = ("epoch", "prompts", "may_be_kill")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PROMPTS_FIELD_NUMBER: _ClassVar[int]
+    MAY_BE_KILL_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     prompts: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, epoch: _Optional[int] = ..., prompts: _Optional[_Iterable[int]] = ...) -> None: ...
+    may_be_kill: bool
+    def __init__(self, epoch: _Optional[int] = ..., prompts: _Optional[_Iterable[int]] = ..., may_be_kill: _Optional[bool] = ...) -> None: ...
 
 class Cancel(_message.Message):
     __slots__ = ("assignment", "epoch")
@@ -173,7 +175,7 @@ class Delta(_message.Message):
     def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., index: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., prompt_logprobs: _Optional[_Union[_common_pb2.PromptLogprobs, _Mapping]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("assignment", "epoch", "status", "finish_reason", "error", "usage", "timings", "heartbeat", "lost_images")
+    __slots__ = ("assignment", "epoch", "status", "finish_reason", "error", "usage", "timings", "heartbeat", "lost_images", "has_nan")
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
@@ -183,6 +185,7 @@ class Result(_message.Message):
     TIMINGS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     LOST_IMAGES_FIELD_NUMBER: _ClassVar[int]
+    HAS_NAN_FIELD_NUMBER: _ClassVar[int]
     assignment: _common_pb2.AssignmentId
     epoch: int
     status: _common_pb2.ResultStatus
@@ -192,7 +195,8 @@ class Result(_message.Message):
     timings: _common_pb2.Timings
     heartbeat: int
     lost_images: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., status: _Optional[_Union[_common_pb2.ResultStatus, str]] = ..., finish_reason: _Optional[_Union[_common_pb2.FinishReason, str]] = ..., error: _Optional[str] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., heartbeat: _Optional[int] = ..., lost_images: _Optional[_Iterable[str]] = ...) -> None: ...
+    has_nan: bool
+    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., status: _Optional[_Union[_common_pb2.ResultStatus, str]] = ..., finish_reason: _Optional[_Union[_common_pb2.FinishReason, str]] = ..., error: _Optional[str] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., heartbeat: _Optional[int] = ..., lost_images: _Optional[_Iterable[str]] = ..., has_nan: _Optional[bool] = ...) -> None: ...
 
 class Resident(_message.Message):
     __slots__ = ("hash", "end", "tier", "fingerprint", "arrival_ms")

@@ -61,7 +61,7 @@ class WaitReason(StrEnum):
     OFFER_SLOT = "offer-slot"
     """Its best worker has the maximum of unanswered offers, one in each offer slot. The next answer wakes it."""
     NO_WORKER = "no-worker"
-    """No ready worker can run it. A change in the ready workers or a timer wakes it."""
+    """No ready worker can run it, or all have just failed it. A change in the ready workers or a timer wakes it."""
     SUSPECT = "suspect"
     """Its prompt may have crashed a worker, and no other worker can be put at risk. A timer wakes it."""
     PREFETCH = "prefetch"

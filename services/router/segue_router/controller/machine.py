@@ -21,6 +21,8 @@ An attempt can end early by a decline, a timeout, a preemption or the loss of it
 2. Otherwise, if every candidate was full, the request waits in the queue.
 3. Otherwise the request is planned again, with its delivered tokens appended (a resume).
 
+A request returns to a worker that has failed it only after a growing pause, which it spends in the queue.
+
 An event is handled in three steps:
 
 1. Fences check that it concerns the active attempt of a live request. If not, it is counted and ignored.
@@ -115,10 +117,11 @@ from segue_router.controller.handovers import (
     record_completed_prefetch,
 )
 from segue_router.controller.holds import Holds, wait_end_ms
+from segue_router.controller.nan_prefixes import CachedPrefix, NanPrefixes, with_derived_salt
 from segue_router.controller.offer_windows import OfferWindows
 from segue_router.controller.output import UNBOUND, Output
 from segue_router.controller.quarantine import SUSPECT_RECHECK_MS, Quarantine, prompt_key
-from segue_router.controller.retries import Failures, RetryRule
+from segue_router.controller.retries import Failures, NextOffer, RetryRule
 from segue_router.controller.starvation import StarvationClocks
 from segue_router.controller.state import Attempt, Attempts, Deadline, Handover, Phase, QueueWait, RequestState
 from segue_router.controller.validation import find_problem
@@ -147,6 +150,7 @@ class Trigger(StrEnum):
     RESULT_FAILED = "result-failed"
     RESULT_CANCELLED = "result-cancelled"  # The worker cancelled on its own, for example in a drain.
     RESULT_PREEMPTED = "result-preempted"  # The worker needs the lane or the KV cache for another request.
+    RESULT_FULL = "result-full"  # The worker had accepted the request, but its server has no room.
     HANDED_OVER = "handed-over"  # The stream's successor is ready.
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"  # The worker has left in an orderly way.
@@ -178,6 +182,7 @@ _ROWS = (
     (Trigger.RESULT_FAILED, _HAS_ATTEMPT, _RETRY_OR_END),
     (Trigger.RESULT_CANCELLED, _HAS_ATTEMPT, _RETRY_OR_END),
     (Trigger.RESULT_PREEMPTED, _HAS_ATTEMPT, _RETRY_OR_END),
+    (Trigger.RESULT_FULL, _HAS_ATTEMPT, _RETRY_OR_END),
     (Trigger.WORKER_LOST, _HAS_ATTEMPT, _RETRY_OR_END),
     (Trigger.WORKER_RETIRED, _HAS_ATTEMPT, _RETRY_OR_END),
     (Trigger.ROUTE_DROPPED, _HAS_ATTEMPT, _RETRY_OR_END),
@@ -242,6 +247,7 @@ class RouterMachine:
         self._offer_windows = OfferWindows(config.max_inflight_offers, self._queue)
         self._backlog = Backlog(self._tenant_weights)
         self._quarantine = Quarantine()
+        self._nan_prefixes = NanPrefixes()
         self._handovers = Handovers()
         self._may_begin_handover = False  # Makes `handle` look for streams to move, at the end of the event.
 
@@ -421,7 +427,7 @@ class RouterMachine:
             return
 
         state = RequestState(
-            request=request,
+            request=self._nan_prefixes.avoid(request),
             submitted_ms=self._now,
             prompt_key=prompt_key(request),
             output=Output(self.fence, event.submission_id, submission.delivered, request.max_new_tokens),
@@ -714,7 +720,11 @@ class RouterMachine:
 
         best = plan.ranked[plan.remaining[0]]
         wait_until_ms = min(wait_end_ms(state, best.candidate, held_workers), self._shed_at_ms(state))
-        if self._now < wait_until_ms:  # A held worker would be much faster.
+        pause_ms = state.failures.paused_until_ms - self._now
+        if best.candidate.process in state.failures.failed_on and pause_ms > 0:  # Its server may be restarting.
+            self._record_decision(state)
+            self._enqueue(state, WaitReason.NO_WORKER, timeout_ms=pause_ms)
+        elif self._now < wait_until_ms:  # A held worker would be much faster.
             self._record_decision(state)
             self._enqueue(state, WaitReason.CAPACITY, timeout_ms=wait_until_ms - self._now)
         elif self._offer_windows.can_offer(state.request_id, best.candidate.process):
@@ -792,6 +802,7 @@ class RouterMachine:
     def _accept(self, state: RequestState, attempt: Attempt) -> None:
         """Enter ACCEPTED: free the offer slot, and take the request out of the queue for good."""
         state.phase = Phase.ACCEPTED
+        attempt.request_was_new = state.is_new
         state.wait.admitted = True
         # The plan's `prompt` has the chunk hashes for `LoadAssumed`. Free them, because a stream may run for minutes.
         state.plan.source = replace(state.plan.source, prompt=NO_PROMPT)
@@ -849,6 +860,9 @@ class RouterMachine:
         state.moves.prepared_worker = ""  # Later plans no longer prefer the successor of an earlier handover.
         self._quarantine.clear_suspect(state.prompt_key)
         self._backlog.discard(state.request)
+        if state.nan_prefix is not None:
+            self._nan_prefixes.add(state.nan_prefix, state.request.cache_salt)
+            state.nan_prefix = None
 
         if not state.request.prefetch:
             delivery = TokensDelivery(
@@ -884,6 +898,8 @@ class RouterMachine:
         else:
             self._begin_transition(state, Trigger.DEADLINE)
             cause = f" while queued: {state.wait.obstacle.detail}" if state.wait.obstacle else ""
+            if state.failures.count:
+                cause += f"; its last failed attempt: {state.failures.last_detail}"
             self._cancel_any_attempt(state, Outcome.DEADLINE, "deadline reached")
             self._fail(state, StatusCode.DEADLINE_EXCEEDED, f"deadline passed{cause}")
 
@@ -938,17 +954,50 @@ class RouterMachine:
                     state.wait.arrival = next(self._arrivals)
                 self._retry(state, retries.PREEMPTED, Outcome.PREEMPTED, "preempted for another request")
 
+            case ResultStatus.FULL:
+                self._begin_transition(state, Trigger.RESULT_FULL)
+                if attempt.request_was_new and not delivered_by_attempt:
+                    state.wait.admitted = False  # Nothing has been computed, so it can still be shed.
+                self._retry(
+                    state, retries.WORKER_FULL, Outcome.DECLINED, result.error, decline=DeclineReason.QUEUE_FULL
+                )
+
             case ResultStatus.FAILED:
                 self._begin_transition(state, Trigger.RESULT_FAILED)
                 attempt.store_result(result)
                 state.crashes.broke_off_on = attempt.process
-                self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=False))
-                self._retry(state, retries.WORKER_FAILED, Outcome.FAILED, result.error or "cancelled by the worker")
+                # NaN in a cached prefix shows in the very first step.
+                if result.has_nan and result.usage.cached_tokens and not delivered_by_attempt:
+                    self._compute_afresh(state, attempt, result)
+                else:
+                    self._on_failed(state, attempt, result)
 
             case _:  # CANCELLED, or a status from a newer release.
                 self._begin_transition(state, Trigger.RESULT_CANCELLED)
                 attempt.store_result(result)
                 self._retry(state, retries.WORKER_FAILED, Outcome.CANCELLED, result.error or "cancelled by the worker")
+
+    def _compute_afresh(self, state: RequestState, attempt: Attempt, result: Result) -> None:
+        """Retry on the same worker without the cached prefix, which shows whether that was the source of NaN."""
+        rule = retries.CACHE_MAY_HAVE_NAN
+        if state.nan_prefix is None:
+            state.nan_prefix = CachedPrefix.of(state.attempt_request(self._now), result.usage.cached_tokens)
+        else:  # The derived salt had a cached prefix too. That must not go on for ever.
+            rule = replace(rule, counts_as_failure=True)
+        state.request = with_derived_salt(state.request)
+        state.moves.prepared_worker = attempt.candidate.worker
+        self._retry(state, rule, Outcome.FAILED, result.error)
+
+    def _on_failed(self, state: RequestState, attempt: Attempt, result: Result) -> None:
+        """Retry after a failure for which the worker may be to blame."""
+        rule = retries.WORKER_FAILED
+        if state.nan_prefix is not None:  # The attempt has failed without the cache too, so the cache may be good.
+            state.request = replace(state.request, cache_salt=state.nan_prefix.cache_salt)
+            state.nan_prefix = None
+            rule = replace(rule, next_offer=NextOffer.NEW_PLAN)
+        state.failures.pause(attempt.process, self._now)
+        self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=False))
+        self._retry(state, rule, Outcome.FAILED, result.error or "cancelled by the worker")
 
     def _on_completed(self, state: RequestState, attempt: Attempt, result: Result) -> None:
         state.attempts.record_completion(attempt, result)
@@ -1163,7 +1212,7 @@ class RouterMachine:
     #
     # - The first report makes the prompt a suspect. The planner sends a suspect to the newest worker, and may make it
     #   wait for a restarted one for half of the time to its deadline. A first token clears the suspicion.
-    # - The second report quarantines the prompt, and its requests then fail instead of being planned.
+    # - The second report (on SGLang, the third) quarantines the prompt, and its requests then fail.
     # - A prompt is also quarantined if its request loses too many workers. `crashes.broke_off_on` is the process on
     #   which the request's attempt was cut short, until the next token. Only the loss of that process counts.
 
@@ -1174,7 +1223,7 @@ class RouterMachine:
         # Find the prompts that may have crashed the worker, before any request is planned again.
         dangerous_prompts = set(event.named_prompts)
         for prompt in dangerous_prompts:
-            self._quarantine.record_crash(prompt, self._now)
+            self._quarantine.record_crash(prompt, self._now, may_be_kill=event.may_be_kill)
         if is_lost and not event.draining:
             dangerous_prompts |= self._count_loss(process)
 

@@ -14,6 +14,8 @@ so all routers apply the same rules without talking to each other. A loss withou
 - A suspect is tried once more, on the worker that `routing.suspects` chooses.
 - A quarantined prompt is refused.
 
+On SGLang a kill looks like a crash, so its reports name innocent prompts more often. There it takes a third report.
+
 No report names a prompt that crashes a later decode step or gets the whole worker killed. For such prompts,
 `CrashHistory` counts the workers that each request has lost, and `MAX_LOST_WORKERS` of them quarantine its prompt.
 """
@@ -22,6 +24,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from blake3 import blake3
 from cachetools import LRUCache
@@ -87,16 +90,23 @@ class CrashHistory:
         self.suspect_wait_end_ms = None
 
 
+class _Namings(NamedTuple):
+    """How many crash reports have named a suspect, and when the latest did."""
+
+    reports: int = 0
+    latest_ms: float = -math.inf
+
+
 class Quarantine:
     """The suspects and the quarantined prompts, by `prompt_key`. Times are milliseconds on the caller's clock."""
 
     def __init__(self) -> None:
-        self._named_at_ms: LRUCache[int, float] = LRUCache(_MAX_PROMPTS)  # When a crash report named each suspect.
+        self._suspects: LRUCache[int, _Namings] = LRUCache(_MAX_PROMPTS)
         self._refused_until_ms: LRUCache[int, float] = LRUCache(_MAX_PROMPTS)
 
     def suspect_since_ms(self, prompt: int, now_ms: float) -> float | None:
-        """Return the time of the crash that made the prompt a suspect, or None if it is not a suspect."""
-        named_at_ms = self._named_at_ms.get(prompt, -math.inf)
+        """Return the time of the latest crash that named a suspect, or None if the prompt is not a suspect."""
+        named_at_ms = self._suspects.get(prompt, _Namings()).latest_ms
         return named_at_ms if now_ms < named_at_ms + QUARANTINE_MS else None
 
     def remaining_ms(self, prompt: int, now_ms: float) -> float:
@@ -107,18 +117,21 @@ class Quarantine:
         """Return whether the prompt is neither a suspect nor quarantined."""
         return self.suspect_since_ms(prompt, now_ms) is None and not self.remaining_ms(prompt, now_ms)
 
-    def record_crash(self, prompt: int, now_ms: float) -> None:
+    def record_crash(self, prompt: int, now_ms: float, *, may_be_kill: bool = False) -> None:
         """Record that a crash report has named the prompt. The first report makes it a suspect."""
-        if self.is_ordinary(prompt, now_ms):
-            self._named_at_ms[prompt] = now_ms
-        else:
+        is_suspect = self.suspect_since_ms(prompt, now_ms) is not None
+        reports = self._suspects[prompt].reports + 1 if is_suspect else 1
+        max_reports = 3 if may_be_kill else 2
+        if reports >= max_reports or self.remaining_ms(prompt, now_ms):
             self.refuse(prompt, now_ms)
+        else:
+            self._suspects[prompt] = _Namings(reports, now_ms)
 
     def refuse(self, prompt: int, now_ms: float) -> None:
         """Quarantine the prompt."""
-        self._named_at_ms.pop(prompt, None)
+        self._suspects.pop(prompt, None)
         self._refused_until_ms[prompt] = now_ms + QUARANTINE_MS
 
     def clear_suspect(self, prompt: int) -> None:
         """Record that an attempt has produced its first token. This does not end a quarantine."""
-        self._named_at_ms.pop(prompt, None)
+        self._suspects.pop(prompt, None)

@@ -10,8 +10,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
-from segue.protocol.messages import DeclineReason
+from segue.backoff import Backoff
+from segue.protocol.messages import DeclineReason, WorkerProcess
 
+_PAUSE = Backoff(initial_s=1.0, max_s=16.0)  # The five pauses between six attempts outlast a server's shutdown.
 _MAX_OFFER_TIMEOUT_FACTOR = 8
 _MAX_DOUBLED_ATTEMPT = 1 << 16  # A worker that calls every attempt a duplicate must not keep a request forever.
 
@@ -47,7 +49,9 @@ class RetryRule:
 WORKER_FAILED = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=True, avoid_worker=True)
 """The worker has failed the attempt, has been lost, or cannot run the request."""
 WORKER_FULL = replace(WORKER_FAILED, counts_as_failure=False, out_of_capacity=True)
-"""The worker has no capacity, or did not answer the offer in time."""
+"""The worker or its server has no capacity, or the worker did not answer the offer in time."""
+CACHE_MAY_HAVE_NAN = RetryRule(next_offer=NextOffer.NEW_PLAN, counts_as_failure=False)
+"""The worker has computed NaN from a cached prefix, and now tries without it (`nan_prefixes`)."""
 SUCCESSOR_REFUSED = RetryRule(next_offer=NextOffer.OTHER_WORKER, counts_as_failure=False)
 """The worker refuses a stream that has run before. `Failures.refusals` limits these attempts to one for each worker."""
 ENGINE_EXPIRED = RetryRule(next_offer=NextOffer.NEW_PLAN, counts_as_failure=False)
@@ -114,6 +118,14 @@ class Failures:
     offer_timeout_factor: int = 1  # Multiplies `RouterConfig.offer_timeout_ms`.
     # The error of each worker that has refused the stream. Tokens do not clear it, and its prefetches share it.
     refusals: dict[str, str] = field(default_factory=dict)
+    # The processes that have reported a failure since the last token, and the time before which they get no offer.
+    failed_on: frozenset[WorkerProcess] = frozenset()
+    paused_until_ms: float = 0.0
+
+    def pause(self, process: WorkerProcess, now_ms: float) -> None:
+        """Delay a return to a process that has just reported a failure, which `record` has yet to count."""
+        self.failed_on |= {process}
+        self.paused_until_ms = now_ms + 1e3 * _PAUSE.delay_s(self.count + 1)
 
     def record(self, rule: RetryRule, worker: str, detail: str) -> None:
         """Record an attempt on `worker` that has ended under `rule`."""
@@ -136,3 +148,4 @@ class Failures:
         """Forget the failures, because an attempt has delivered tokens."""
         self.count = 0
         self.avoid = ()
+        self.failed_on = frozenset()

@@ -38,6 +38,7 @@ from segue.protocol.messages import (
 )
 from segue_router.controller.effects import AttemptRecord, Decision, Outcome, TimerId, TimerKind
 from segue_router.controller.fair_queue import Precedence, SubqueueKey, Waiter, WaitReason
+from segue_router.controller.nan_prefixes import CachedPrefix
 from segue_router.controller.output import Output
 from segue_router.controller.quarantine import CrashHistory
 from segue_router.controller.retries import Failures, NextOffer, RetryRule
@@ -91,6 +92,7 @@ class Attempt:
     offered_ms: float
     resumed_at: int  # The index of its first token, which is 0 unless it continues an answer.
     ttft_ms: float | None = None  # From the offer to the first token's arrival at the router, once it has arrived.
+    request_was_new: bool = False  # Whether its acceptance was the request's first.
     success_reported: bool = False  # Whether routing has been told that the worker ran it well.
     usage: Usage = NO_USAGE  # The worker's latest report of its token counts.
     timings: Timings = NO_TIMINGS  # The worker's latest report of its measured times.
@@ -301,6 +303,7 @@ class HandoverHistory:
 
     retry_at_ms: float = 0.0  # The earliest time for its next handover.
     # The successor that has the stream's KV cache, or "" if there is none. Plans prefer it until a new attempt streams.
+    # It can also be the worker that should compute the request afresh.
     prepared_worker: str = ""
     broken_prefetches: int = 0  # Prefetches that failed or lost their worker, which they may have crashed.
     has_switched: bool = False  # Whether any handover has succeeded.
@@ -311,7 +314,7 @@ class HandoverHistory:
 class RequestState:
     """A request between its submission and its final delivery."""
 
-    request: GenerationRequest  # As submitted. `attempt_request` adds the output since then.
+    request: GenerationRequest  # As submitted, apart from its cache salt. `attempt_request` adds the later output.
     submitted_ms: float
     prompt_key: int  # The hash by which crash reports name the prompt. A prefetch has that of its stream.
     output: Output
@@ -328,6 +331,7 @@ class RequestState:
     failures: Failures = field(default_factory=Failures)
     crashes: CrashHistory = field(default_factory=CrashHistory)
     moves: HandoverHistory = field(default_factory=HandoverHistory)
+    nan_prefix: CachedPrefix | None = None  # Set while the request is computed afresh, because this prefix gave NaN.
 
     # A client's stream has `handover` while it is being moved. A prefetch always has `prefetch_for` instead.
     handover: Handover | None = field(default=None, repr=False, compare=False)

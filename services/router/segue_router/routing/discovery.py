@@ -46,6 +46,7 @@ class WorkerUnavailable:
     loss: Loss
     draining: bool = False  # It had announced its shutdown, so even an abrupt end is not blamed on its requests.
     named_prompts: tuple[int, ...] = ()  # The hashes of the prompts that its crash report names.
+    may_be_kill: bool = False  # From that report.
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +295,9 @@ class WorkerTracker:
         record.crashed = True
         record.is_lost = True
         record.heartbeat = None
-        unavailable = WorkerUnavailable(record.worker, record.epoch, Loss.ENGINE, named_prompts=report.prompts)
+        unavailable = WorkerUnavailable(
+            record.worker, record.epoch, Loss.ENGINE, named_prompts=report.prompts, may_be_kill=report.may_be_kill
+        )
         return [WorkerRemoved(record.worker, record.epoch), unavailable]
 
     def frame_received(self, tunnel: int, now_ms: float) -> None:

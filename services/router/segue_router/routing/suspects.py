@@ -6,7 +6,8 @@ Every router chooses the newest worker, so all copies of the prompt go to the sa
 With one or two workers, the newest is the crashed worker after its restart. With more, it is usually a survivor.
 
 The chosen worker runs one suspect at a time, until its first token. If the only suitable worker is one that survived
-the crash, the suspect waits for another, for at most half of the time to its deadline.
+the crash, the suspect waits for another, for at most half of the time to its deadline. A suspect on the remote
+engine does not, because Segue cannot restart a server, and few servers restart in a time that a client would wait.
 """
 
 from __future__ import annotations
@@ -24,8 +25,6 @@ WAIT_AFTER_CRASH_MS = 5_000.0
 """The crashed worker's streams resume first. A second crash during their prefill would make them suspects too."""
 WAIT_AFTER_START_MS = 1_000.0
 """A new worker gets no suspect for this long. A router that has yet to connect to it would miss its crash report."""
-MAX_REMOTE_WAIT_MS = 30_000.0
-"""The longest wait on the remote engine. Segue cannot restart its servers, so no other worker may ever come."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,11 +70,13 @@ def place_suspect(
 
     # An epoch is the Unix time at which a worker registered.
     newest = max(suitable.values(), key=lambda view: (view.heartbeat.epoch, view.worker), default=None)
-    is_remote = any(prompt.model.is_remote for prompt in prompts)
-    is_restart_overdue = is_remote and now_ms >= suspect.crashed_at_ms + MAX_REMOTE_WAIT_MS
-    if not suspect.may_wait or is_restart_overdue:
+    if not suspect.may_wait:
         return Placement(only_worker=newest)
-    if newest is None or now_ms < suspect.crashed_at_ms + WAIT_AFTER_CRASH_MS:
+    if now_ms < suspect.crashed_at_ms + WAIT_AFTER_CRASH_MS:
+        return _WAIT
+    if any(prompt.model.is_remote for prompt in prompts):
+        return Placement(only_worker=newest)
+    if newest is None:
         return _WAIT
 
     # Wait instead of risking the only worker that outlived the crash. A worker that appeared later may be risked.

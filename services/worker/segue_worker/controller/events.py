@@ -18,6 +18,7 @@ from segue.protocol.messages import (
     Offer,
     Pages,
     PromptLogprobs,
+    ResultStatus,
     TierTokens,
     TokenLogprobs,
 )
@@ -109,9 +110,10 @@ class RestoreFailed:
 
 @dataclass(frozen=True, slots=True)
 class LaneGranted:
-    """The request got a lane (a slot in the batch) and prefill began. This event is optional."""
+    """The request got a lane (a slot in the batch) and prefill began after `cached_tokens`. This event is optional."""
 
     assignment: AssignmentId
+    cached_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,8 +162,9 @@ class RunFailed:
 
     assignment: AssignmentId
     error: str
-    invalid: bool = False  # The engine has refused the request.
+    status: ResultStatus = ResultStatus.FAILED  # It can also be INVALID or FULL.
     lost_images: tuple[str, ...] = ()  # Digests of the prompt's images that are missing or corrupt in the bucket.
+    has_nan: bool = False
 
 
 @dataclass(frozen=True, slots=True)

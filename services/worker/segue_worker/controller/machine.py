@@ -24,6 +24,9 @@ Admission
 An offer is declined if it is invalid for this process, if the worker lacks capacity, or if the queue is much longer
 than the router predicted. A suspect is accepted even if `shares` must keep it WAITING behind another suspect.
 
+A remote server may have a limit of its own, which shows only when it refuses a request as full. The worker then has
+only as many places as are in use, and regains the others over the next seconds (`_places`).
+
 Cancellation
 ------------
 A cancel comes from the router, a lost tunnel, a newer attempt of the same request, or the end of a drain. It stops the
@@ -215,6 +218,10 @@ _TRIGGERS: dict[type[LocalEvent], Trigger] = {
 }
 
 
+_PLACES_DOUBLING_MS = 1_000.0
+_MAX_DOUBLINGS = 16
+
+
 class _Refusal(NamedTuple):
     """Why an offer cannot be admitted."""
 
@@ -275,6 +282,9 @@ class WorkerMachine:
         self._attempts = SeenAttempts(self.config.attempts_remembered)
         self._growth = ReservationGrowth(self.config.growth_tokens, self._shares)
         self._pending_releases = PendingReleases()
+        # When the engine was last full, and how many assignments it had then.
+        self._full_at_ms = 0.0
+        self._places_when_full = self.config.max_requests
 
     # --- Dispatch ---
 
@@ -333,6 +343,7 @@ class WorkerMachine:
                 self._on_restore_ended(state, event)
             case LaneGranted():  # The engine has begun the prefill. The machine's `LaneGrant` had only submitted it.
                 state.scheduled_at_ms = self._now
+                state.cached_tokens = max(state.cached_tokens, event.cached_tokens)
                 self._transition(state, Trigger.LANE_GRANTED, Phase.PREFILLING)
             case PrefillDone():
                 self._on_prefilled(state, event)
@@ -424,7 +435,7 @@ class WorkerMachine:
     def load(self, queue_ms: float, pages: Pages, now_ms: float) -> Load:
         """Return the load for routers: the engine's queue time and page counts, and the machine's own counts."""
         phases = [state.phase for state in self._assignments.values()]
-        queue_full = len(phases) >= self.config.max_requests
+        queue_full = len(phases) >= self._places(now_ms)
         scarce_resource = Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS
         return Load(
             queue_ms=queue_ms,
@@ -441,6 +452,16 @@ class WorkerMachine:
         )
 
     # --- Admission ---
+
+    def _places(self, now_ms: float) -> int:
+        """Return how many assignments the worker may have now.
+
+        If the engine was full with 6, that is 6 for a second, and then 7, 9, 13 and so on, up to `max_requests`. A
+        server that stays full thus refuses about one request a second, and the others wait in order at the routers.
+        """
+        doublings = int((now_ms - self._full_at_ms) / _PLACES_DOUBLING_MS)
+        regained = 2 ** min(doublings, _MAX_DOUBLINGS) - 1
+        return min(self._places_when_full + regained, self.config.max_requests)
 
     def _on_offer(self, event: OfferReceived) -> None:
         offer = event.offer
@@ -531,7 +552,7 @@ class WorkerMachine:
         if any(starved.holds_back(request, state.sequence_tokens) for starved in starved_requests):
             return _Refusal(DeclineReason.INSUFFICIENT_PAGES, "capacity is reserved for a starved request")
 
-        if len(self._assignments) >= self.config.max_requests:
+        if len(self._assignments) >= self._places(self._now):
             return _Refusal(DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active")
 
         if _is_full_prefetch(event.offer):
@@ -668,7 +689,7 @@ class WorkerMachine:
         if self.draining:
             return ()
         # A starved request also needs a place. If only one is left, no competing offer may take anything.
-        has_spare_place = len(self._assignments) + 1 < self.config.max_requests
+        has_spare_place = len(self._assignments) + 1 < self._places(now_ms)
         available_tokens = self._available_tokens(pages) if has_spare_place else 0
         return self._starvation.current(available_tokens, now_ms)
 
@@ -777,9 +798,11 @@ class WorkerMachine:
         self._transition(state, Trigger.FINISHED, Phase.ENDING)
 
     def _on_run_failed(self, state: AssignmentState, event: RunFailed) -> None:
-        status = ResultStatus.INVALID if event.invalid else ResultStatus.FAILED
-        self._emit_result(state, status, error=event.error, lost_images=event.lost_images)
+        self._emit_result(state, event.status, error=event.error, lost_images=event.lost_images, has_nan=event.has_nan)
         self._transition(state, Trigger.RUN_FAILED, Phase.ENDING)
+        if event.status is ResultStatus.FULL:
+            self._full_at_ms = self._now
+            self._places_when_full = len(self._shares)
 
     # --- Growth ---
 
@@ -834,7 +857,7 @@ class WorkerMachine:
             available_tokens: float = 0  # Without a free place, a starved request cannot use any KV cache.
             # Unlike `len(self._assignments)`, this omits the closed assignments, whose places are about to come free,
             # and those in RESERVING.
-            if len(self._shares) + len(self._claims) < self.config.max_requests:
+            if len(self._shares) + len(self._claims) < self._places(self._now):
                 self._pending_releases.expire(self._assignments.keys(), self._now)
                 available_tokens = self._available_tokens(pages) + self._pending_releases.tokens()
             still_starved = self._starvation.unmet(available_tokens, self._now)
@@ -928,6 +951,7 @@ class WorkerMachine:
         finish_reason: FinishReason = FinishReason.UNSPECIFIED,
         error: str = "",
         lost_images: tuple[str, ...] = (),
+        has_nan: bool = False,
     ) -> None:
         result = Result(
             state.offer.assignment,
@@ -938,6 +962,7 @@ class WorkerMachine:
             state.usage(),
             state.timings(),
             lost_images=lost_images,
+            has_nan=has_nan,
         )
         self._effects.append(EmitResult(state.tunnel, result))
 

@@ -94,6 +94,7 @@ from segue_worker.endpoint.token_batcher import TokenBatcher
 from segue_worker.endpoint.tracing import AssignmentTrace
 from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import (
+    NAN_ERROR,
     AdmissionError,
     Engine,
     EngineEvent,
@@ -160,7 +161,7 @@ class Interpreter:
         self.machine = machine
         self.results = {status.name.lower(): 0 for status in ResultStatus if status is not ResultStatus.UNSPECIFIED}
         self.on_admitted: Callable[[GenerationRequest], None] = lambda request: None
-        self.on_engine_failed: Callable[[], None] = lambda: None
+        self.on_engine_failed: Callable[[EngineFailed], None] = lambda event: None
         self._engine = engine
         self._restores = restores
         self._checkpointer = checkpointer
@@ -323,7 +324,7 @@ class Interpreter:
         try:
             for event in events:
                 if isinstance(event, EngineFailed):
-                    self.on_engine_failed()
+                    self.on_engine_failed(event)
                 else:
                     self._on_job_event(event)
         finally:
@@ -353,7 +354,7 @@ class Interpreter:
         match event:
             case JobStarted():
                 admitted.trace.start_prefill()
-                self._inbox.feed(LaneGranted(assignment))
+                self._inbox.feed(LaneGranted(assignment, event.cached_tokens))
             case PrefillFinished():
                 admitted.trace.start_decode(event.computed_tokens)
                 # Report the cached prompt in an early heartbeat. A client that stops the answer may send its next turn
@@ -368,10 +369,13 @@ class Interpreter:
     def _on_job_ended(self, event: JobEnded) -> None:
         """Report the job's outcome, unless the machine cancelled it, and then that its pages are no longer in use."""
         assignment = event.assignment
-        if event.error:
-            if not event.invalid:
-                log.warning("the engine failed a request", request_id=assignment.request_id, error=event.error)
-            self._inbox.feed(RunFailed(assignment, event.error, event.invalid, event.lost_images))
+        if event.invalid:
+            self._inbox.feed(RunFailed(assignment, event.error, ResultStatus.INVALID, event.lost_images))
+        elif event.full:
+            self._inbox.feed(RunFailed(assignment, event.error, ResultStatus.FULL))
+        elif event.error:
+            log.warning("the engine failed a request", request_id=assignment.request_id, error=event.error)
+            self._inbox.feed(RunFailed(assignment, event.error, has_nan=event.error == NAN_ERROR))
         elif not event.cancelled:
             self._inbox.feed(Finished(assignment, event.finish_reason, event.cached_tokens))
         elif self.machine.phase(assignment) is not Phase.FENCED:  # The machine did not ask for this cancellation.

@@ -194,6 +194,7 @@ class EngineStats:
         delayed_jobs: Jobs that have a known reason to produce no tokens while other jobs do, such as waiting in a
             remote server's queue. The watchdog does not treat them as stalled.
         silence_ms: How long a remote server has failed to respond. It is 0 for the other engines.
+        missing_models: The fingerprints in `EngineInfo.models` that a remote server no longer has.
     """
 
     pages: Mapping[str, Pages]
@@ -208,6 +209,7 @@ class EngineStats:
     fetched_images: int = 0
     delayed_jobs: Container[AssignmentId] = ()
     silence_ms: int = 0
+    missing_models: Container[str] = ()
 
     @property
     def largest_group(self) -> Pages:
@@ -335,6 +337,7 @@ class JobEnded:
         cached_tokens: The prefix cache hits, from an engine that learns them only at the end, as the remote engine
             does. Such an engine counts the whole prompt as computed in `PrefillFinished`. Set with `finish_reason`.
         lost_images: With `invalid`, the digests of the images that the ingress must store again.
+        full: With `error`, whether a remote server had no room for the request, which gives `ResultStatus.FULL`.
     """
 
     assignment: AssignmentId
@@ -344,6 +347,7 @@ class JobEnded:
     invalid: bool = False
     cached_tokens: int | None = None
     lost_images: tuple[str, ...] = ()
+    full: bool = False
 
     @classmethod
     def from_error(cls, assignment: AssignmentId, error: Exception) -> JobEnded:
@@ -353,6 +357,8 @@ class JobEnded:
 @dataclass(frozen=True, slots=True)
 class EngineFailed:
     """The engine can no longer compute. This precedes the jobs' ends, so the worker knows which were running."""
+
+    may_be_kill: bool = False  # Whether the engine cannot tell its crash from a kill.
 
 
 JobEvent = JobStarted | PrefillProgress | PrefillFinished | TokensGenerated | RangeCompleted | JobEnded

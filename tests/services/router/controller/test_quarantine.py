@@ -227,3 +227,13 @@ def test_unanswered_offers_to_the_workers_of_a_lost_node_do_not_count(loss: Loss
     for _ in range(MAX_LOST_WORKERS):
         driver.lose(loss)
     assert driver.worker_of(driver.offer) == f"w{MAX_LOST_WORKERS}" and status_of(driver) == "ordinary"
+
+
+def test_only_the_third_report_quarantines_a_prompt_if_a_kill_looks_like_a_crash() -> None:
+    driver = Driver()
+    statuses = []
+    for worker in "abcd":
+        named = (prompt_key(POISON),)
+        driver.feed(WorkerUnavailable(worker, epoch=1, loss=Loss.ENGINE, named_prompts=named, may_be_kill=True))
+        statuses.append(status_of(driver))
+    assert statuses == ["suspect", "suspect", "quarantined", "quarantined"]

@@ -90,7 +90,7 @@ def test_with_one_worker_a_suspect_runs_as_soon_as_the_worker_is_back() -> None:
 
 @pytest.mark.parametrize(
     ("device", "waited_ms", "expected"),
-    [("remote", 29_000, ObstacleKind.SUSPECT), ("remote", 30_000, {"old"}), ("cuda", 200_000, ObstacleKind.SUSPECT)],
+    [("remote", 4_999, ObstacleKind.SUSPECT), ("remote", 5_000, {"old"}), ("cuda", 200_000, ObstacleKind.SUSPECT)],
 )
 def test_a_suspect_waits_only_briefly_for_a_remote_server(device: str, waited_ms: int, expected: object) -> None:
     prompts = [hash_prompt(replace(MODEL, variant=f"{device}.bfloat16"), REQUEST)]

@@ -407,3 +407,47 @@ def test_another_router_can_reuse_an_attempt_number_after_quiescence(first_tunne
 def test_a_resumed_stream_is_not_declined_for_a_long_queue() -> None:
     resumed = replace(make_offer().request, output_start=3)
     assert isinstance(Driver().offer(make_offer(request=resumed), queue_ms=1e6)[0], effects.Reserve)
+
+
+def submit(driver: Driver, request_id: str) -> AssignmentId:
+    offer = make_offer(request_id)
+    assert isinstance(driver.offer(offer)[0], effects.Reserve)
+    driver.feed(events.ReservationMade(offer.assignment, resident_tokens=0))
+    return offer.assignment
+
+
+def after_a_full_engine(running: int) -> Driver:
+    driver = Driver()
+    *_, first_refused, last_refused = [submit(driver, f"r{index}") for index in range(running + 2)]
+    for assignment in (first_refused, last_refused):
+        driver.feed(events.RunFailed(assignment, "no room", ResultStatus.FULL))
+        driver.feed(events.Quiesced(assignment))
+    return driver
+
+
+def test_a_worker_whose_engine_is_full_takes_a_request_only_when_another_ends() -> None:
+    driver = after_a_full_engine(running=3)
+    reply = declined(driver.offer(make_offer("early")))
+    assert (reply.reason, reply.load.queue_full) == (DeclineReason.QUEUE_FULL, True)
+
+    driver.feed(events.RunFailed(AssignmentId("r0", 1), "an end"))
+    driver.feed(events.Quiesced(AssignmentId("r0", 1)))
+    submit(driver, "next")
+    assert declined(driver.offer(make_offer("too many"))).reason is DeclineReason.QUEUE_FULL
+
+
+@pytest.mark.parametrize(("waited_s", "regained"), [(0.9, 0), (1, 1), (3, 7), (86_400, WorkerConfig().max_requests)])
+def test_a_worker_regains_its_places_after_other_clients_have_filled_its_server(waited_s: float, regained: int) -> None:
+    driver = after_a_full_engine(running=0)
+    driver.now += 1e3 * waited_s
+    for index in range(regained):
+        submit(driver, f"later{index}")
+    assert declined(driver.offer(make_offer("too many"))).reason is DeclineReason.QUEUE_FULL
+
+
+def test_a_failure_reports_nan_and_the_prefix_that_another_request_had_brought() -> None:
+    driver = Driver()
+    assignment = submit(driver, "r")
+    driver.feed(events.LaneGranted(assignment, cached_tokens=4))
+    driver.feed(events.RunFailed(assignment, "NaN", has_nan=True))
+    assert (driver.result.has_nan, driver.result.usage.cached_tokens) == (True, 4)

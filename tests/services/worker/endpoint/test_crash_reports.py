@@ -42,6 +42,6 @@ async def test_a_full_send_queue_does_not_lose_the_report() -> None:
         with suppress(ChannelFullError):
             while True:
                 tunnel.try_control(CODEC.encode(Heartbeat("w", EPOCH, sequence=1)))
-        worker.report_engine_failure()
+        worker.report_engine_failure(EngineFailed())
         await until(lambda: router.tunnel.closed)
         assert router.crash_reports == [CrashReport(EPOCH)]
