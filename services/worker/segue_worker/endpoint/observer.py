@@ -137,7 +137,7 @@ class Observer:
             lanes=self.info.lanes,
             page_tokens=self.info.page_size,
             max_context=self.info.model.max_context,
-            models=self._fingerprints,
+            models=tuple(model for model in self._fingerprints if model not in stats.missing_models),
             prefill=tuple(self._engine.prefill_costs()),
             decode=tuple(self._engine.decode_costs()),
             tiers=tuple(self._storage.tier_costs()),

@@ -76,6 +76,7 @@ class Driver:
         self.info = engine.describe()
         self.runs: dict[AssignmentId, Run] = {}
         self.sink_threads: set[threading.Thread] = set()
+        self.failure: EngineFailed | None = None
         self.running_at_failure: list[AssignmentId] | None = None  # Set by `EngineFailed`.
         engine.start(self._record)
 
@@ -94,6 +95,7 @@ class Driver:
         self.sink_threads.add(threading.current_thread())
         for event in events:
             if isinstance(event, EngineFailed):
+                self.failure = event
                 self.running_at_failure = [key for key, run in self.runs.items() if not run.events_of(JobEnded)]
             else:
                 self.runs[event.assignment].events.append(event)

@@ -7,6 +7,7 @@ The server owns the model, the scheduler and the KV cache, so this engine stores
 - `probes` tests the server's capabilities at startup.
 - `engine` runs the jobs.
 - `health` tells a crashed server from a lost or busy one, and stops the worker if the server is down.
+- `model_list` notices when the server no longer has a model or an adapter.
 - `ranks` chooses the data-parallel rank for each job.
 - `answer` generates one job's tokens. Resuming a grammar or a penalty can take several HTTP requests.
 - `client` sends the HTTP requests.

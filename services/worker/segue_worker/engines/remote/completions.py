@@ -59,6 +59,10 @@ _MAX_STOP_TOKENS = MAX_STOP_TOKENS - _MAX_SERVER_EOS_TOKENS
 _FINISH_REASONS = {None: FinishReason.UNSPECIFIED, "stop": FinishReason.STOP, "length": FinishReason.LENGTH}
 
 
+class QueueFullError(Exception):
+    """The server has no room for the request now. This is not a `ServerError`, because the server works."""
+
+
 class ServerError(Exception):
     """The server failed a request, or cannot be reached. Another server may succeed."""
 

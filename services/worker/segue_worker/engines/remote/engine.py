@@ -8,7 +8,8 @@ Everything runs on the worker's event loop. An assignment goes through these ste
     release    adds the answer's chunks to `RecentPrefixes`, so that the conversation's next turn is routed here
 
 The engine cannot see the server's KV cache, so it accepts every reservation, and the worker's `lanes` and
-`max_requests` are the only limits. The server queues or preempts whatever does not fit.
+`max_requests` are the only limits. The server queues or preempts whatever does not fit. If its queue is full, the job
+ends at once as `full`, and a router decides where the request waits.
 
 If the server is down, the worker stops (`health.py`). The restarted worker waits for the server and probes it again,
 because it may come back with another model or version.
@@ -43,6 +44,7 @@ from segue.protocol.messages import (
     TierCost,
 )
 from segue.service.errors import StartError
+from segue.service.logs import get_logger
 from segue.supervision import spawn
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import (
@@ -65,12 +67,21 @@ from segue_worker.engines.base import (
 from segue_worker.engines.costs import StepCosts, next_power_of_two
 from segue_worker.engines.paged.scheduler import steps_until_free_lane
 from segue_worker.engines.remote.answer import Answer, Server
-from segue_worker.engines.remote.completions import CompletionEvent, ServerError, request_body
+from segue_worker.engines.remote.completions import (
+    CompletionEvent,
+    QueueFullError,
+    ServerError,
+    read_event,
+    request_body,
+)
 from segue_worker.engines.remote.health import HealthMonitor
+from segue_worker.engines.remote.model_list import ModelListMonitor
 from segue_worker.engines.remote.prefixes import DEFAULT_CHUNKS, RecentPrefixes
 from segue_worker.engines.remote.ranks import Job, Rank, Ranks
 from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS
 from segue_worker.read_cost import CostMeter, ReadCost
+
+log = get_logger(__name__)
 
 _DECODE_SAMPLE_TOKENS = 32  # Tokens arrive in bursts, so a step's time is taken as the mean of this many gaps.
 _WARMUP_PROMPT_TOKENS = 512
@@ -135,6 +146,7 @@ class RemoteEngine:
         self._sink: EventSink = lambda _: None
         self._events: list[EngineEvent] = []  # The next batch for the sink.
         self._health = HealthMonitor(self._client, self._on_engine_failed)
+        self._model_list = ModelListMonitor(self._client, server.models, info.model.fingerprint)
         self._closing = False
 
     # --- Lifecycle ---
@@ -145,17 +157,27 @@ class RemoteEngine:
     def start(self, sink: EventSink) -> None:
         self._sink = sink
         self._health.start()
+        self._model_list.start()
 
     async def warm_up(self) -> None:
         """Measure a first prefill rate and decode step. Every rank takes part, so that a hung rank fails startup."""
         self._costs.warming_up = True
+        cached_tokens = 0
         for rank in self._ranks.all:
             for _ in range(_WARMUP_RUNS):
-                await self._time_test_prompt(rank)
+                cached_tokens += await self._client.wait_for_room(partial(self._time_test_prompt, rank))
         self._costs.warming_up = False
 
-    async def _time_test_prompt(self, rank: Rank) -> None:
-        """Time one answer to a prompt that no tenant can reuse."""
+        # The test prompts have the same tokens but different salts, so any cache hit has crossed a salt.
+        if cached_tokens:
+            log.error(
+                "TENANTS ARE NOT ISOLATED: the server's cache ignores cache_salt, so one tenant can confirm another's "
+                "prompt; remove the server's KV connector or external cache, or serve only one tenant",
+                url=self._client.url,
+            )
+
+    async def _time_test_prompt(self, rank: Rank) -> int:
+        """Time one answer to a prompt with a random salt, and return the cached tokens that the server reports."""
         vocab = self._info.model.vocab_size
         length = min(_WARMUP_PROMPT_TOKENS, self._info.model.max_context // 2)
         request = GenerationRequest(
@@ -170,10 +192,14 @@ class RemoteEngine:
         model = self._server.models[self._info.model.fingerprint]
         body = request_body(request, vocab, seeded=True) | {"model": model.name}
 
+        arrivals = []
+        cached_tokens = 0
         started_at = time.monotonic()
         try:
             async with asyncio.timeout(self._warmup_timeout_s):
-                arrivals = [time.monotonic() async for _ in self._client.complete(body, self._rank_header(rank))]
+                async for event in self._client.complete(body, self._rank_header(rank)):
+                    arrivals.append(time.monotonic())
+                    cached_tokens += read_event(event, request, vocab).cached_tokens or 0
             first_at, *_, last_at = arrivals  # Raises ValueError if there are too few events.
         except (ServerError, ValueError, TimeoutError) as error:
             problem = str(error) or "no answer in time"
@@ -184,6 +210,7 @@ class RemoteEngine:
         # The time between the first and the last event is decode, and the time before the first event is prefill.
         self._costs.record(1e3 * (last_at - first_at) / (WARMUP_NEW_TOKENS - 1), decodes=1)
         self._costs.record(1e3 * (first_at - started_at), prefill_tokens=length, context=length, first_token=True)
+        return cached_tokens
 
     def set_tier_costs(self, costs: Sequence[TierCost]) -> None:
         """Do nothing, because there are no tiers."""
@@ -196,13 +223,14 @@ class RemoteEngine:
                 self.cancel(job.assignment)
                 tasks.append(job.task)
         await self._health.aclose()
+        await self._model_list.aclose()
         if tasks:
             await asyncio.wait(tasks)
         self._flush()
         self._server.grammar_threads.shutdown(wait=False, cancel_futures=True)
 
-    def _on_engine_failed(self) -> None:
-        self._emit(EngineFailed())
+    def _on_engine_failed(self, event: EngineFailed) -> None:
+        self._emit(event)
         self._flush()
 
     # --- Requests ---
@@ -319,6 +347,7 @@ class RemoteEngine:
             prefilled_tokens=self._prefilled_tokens,
             delayed_jobs=_DelayedJobs(self._jobs, self._client.kind.preempts_in_order),
             silence_ms=self._health.silence_ms,
+            missing_models=self._model_list.missing,
         )
 
     def pending_calls(self) -> Collection[PendingCall]:
@@ -367,12 +396,27 @@ class RemoteEngine:
     # --- One job ---
 
     async def _run(self, job: Job, rank: Rank, answer: Answer) -> JobEnded:
-        """Generate a job's answer, and return its last event."""
+        """Run a job, and return its last event."""
+        try:
+            return await self._generate(job, rank, answer)
+        except asyncio.CancelledError:
+            # Routers move requests away from a silent server before its worker exits. If that silence may be a crash,
+            # a job without a token must last until the crash report, which would otherwise not name its prompt.
+            if not job.output and not self._client.kind.reports_crashes:
+                await self._health.wait_while_silent()
+            raise
+
+    async def _generate(self, job: Job, rank: Rank, answer: Answer) -> JobEnded:
+        if job.fingerprint in self._model_list.missing:  # Its name may now stand for other weights.
+            return JobEnded(job.assignment, error="the server no longer has this model or adapter")
+
         on_started = partial(self._emit, JobStarted(job.assignment, job.expected_cached_tokens))
         try:
             reason = await answer.generate(on_started, partial(self._on_tokens, job, rank, answer))
         except InvalidJobError as error:
             return JobEnded.from_error(job.assignment, error)
+        except QueueFullError as error:
+            return JobEnded(job.assignment, error=str(error), full=True)
         except ServerError as error:
             await self._health.check_after(error)
             return JobEnded.from_error(job.assignment, error)

@@ -11,8 +11,11 @@ whenever a job fails. If it does not succeed, the first matching row applies:
     it has been silent for `_MAX_SILENCE_S`  it is lost             exits
     none of these                            unknown                reports `silence_ms`, and routers move its requests
 
-Only a crash report names prompts, because a prompt is no likely cause of a kill or of a lost network.
-An orderly shutdown also ends with a dead engine. So there is no crash report if the server has just aborted a request.
+Only a crash report names prompts, because a prompt is no likely cause of a kill or of a lost network. But after a
+crash, SGLang is silent while it collects diagnostics, for 5 s on a CPU and over a minute on CUDA, and then kills
+itself. So for SGLang, "killed" and "lost" send a crash report too, which is marked `may_be_kill`.
+
+An orderly shutdown sends no crash report. Its sign is that the server has just aborted a request, or is not ready.
 
 While a server says that it is not ready, its tokens do not count. SGLang says so after SIGTERM, but serves on until it
 has no request left. As a silent server, it loses its requests to the other workers, and can then exit.
@@ -26,7 +29,8 @@ import time
 from collections.abc import Callable
 
 from segue.supervision import report_crash, spawn, wait_until_set
-from segue_worker.engines.remote.client import Client, Connection, check_health
+from segue_worker.engines.base import EngineFailed
+from segue_worker.engines.remote.client import Client, Connection, cancel_and_wait, check_health
 from segue_worker.engines.remote.completions import (
     AbortedError,
     BrokenStreamError,
@@ -45,9 +49,9 @@ _SHUTDOWN_S = 10.0  # How long an aborted request counts as a sign of a shutdown
 
 
 class HealthMonitor:
-    """Checks one server. If its engine has crashed, this calls `on_engine_failed` before it stops the worker."""
+    """Checks one server. If its engine may have crashed, this calls `on_engine_failed` before it stops the worker."""
 
-    def __init__(self, client: Client, on_engine_failed: Callable[[], None]) -> None:
+    def __init__(self, client: Client, on_engine_failed: Callable[[EngineFailed], None]) -> None:
         self._client = client
         self._on_engine_failed = on_engine_failed
         self._task: asyncio.Task[None] | None = None
@@ -58,6 +62,8 @@ class HealthMonitor:
         self._job_errors: set[type[ServerError]] = set()  # Since the latest check began.
         self._check_wanted = asyncio.Event()
         self._next_check_passed = asyncio.Event()  # Belongs to the check that has yet to begin.
+        self._is_alive = asyncio.Event()  # Clear from the start of a check until the server proves to be alive.
+        self._is_alive.set()
 
     @property
     def silence_ms(self) -> int:
@@ -70,9 +76,8 @@ class HealthMonitor:
         self._task = spawn(self._run(), "server's health")
 
     async def aclose(self) -> None:
-        # The HTTP client can swallow a cancellation as it connects.
-        while self._task is not None and self._task.cancel():
-            await asyncio.wait({self._task}, timeout=_RETRY_S)
+        await cancel_and_wait(self._task)
+        self._is_alive.set()
 
     def record_tokens(self) -> None:
         if not self._is_not_ready:
@@ -90,13 +95,19 @@ class HealthMonitor:
         self._check_wanted.set()
         await wait_until_set(self._next_check_passed, _MAX_JOB_DELAY_S)
 
+    async def wait_while_silent(self) -> None:
+        """Return once no check is pending or failing. If the server is down, that is only after `aclose`."""
+        await self._is_alive.wait()
+
     async def _run(self) -> None:
         # The checks keep their connection, so that a failure of new connections does not look like a silent server.
         async with self._client.connect() as connection:
             problem = await self._wait_until_down(connection)
-            was_shut_down = time.monotonic() < self._last_abort_at + _SHUTDOWN_S
-            if isinstance(problem, EngineError) and not was_shut_down:
-                self._on_engine_failed()
+            was_shut_down = self._is_not_ready or time.monotonic() < self._last_abort_at + _SHUTDOWN_S
+            has_crashed = isinstance(problem, EngineError)
+            may_have_crashed = has_crashed or not self._client.kind.reports_crashes
+            if may_have_crashed and not was_shut_down:
+                self._on_engine_failed(EngineFailed(may_be_kill=not has_crashed))
             server = f"the {self._client.kind.name} server at {self._client.url}"
             message = f"{server} is down: {problem}; a restarted worker waits for it"
             report_crash("the engine failed", ServerError(message))
@@ -111,10 +122,12 @@ class HealthMonitor:
             passed = self._next_check_passed
             self._next_check_passed = asyncio.Event()
 
+            self._is_alive.clear()
             problem = await self._check(connection)
             job_errors = earlier_errors | self._job_errors
             if problem is None:
                 passed.set()
+                self._is_alive.set()
             elif isinstance(problem, EngineError):
                 return problem
             elif EngineError in job_errors:  # A crashed vLLM may exit before the check.

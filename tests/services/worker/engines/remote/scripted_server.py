@@ -58,6 +58,11 @@ class Call:
         self.event({"error": {"code": 500, "message": "internal error"}})
         self.writer.close()
 
+    def refuse_as_full(self) -> None:
+        """Answer as vLLM does at its `--max-num-queued-reqs`."""
+        message = "The engine is currently busy and cannot accept new requests. Please try again later."
+        self.respond(503, {"error": {"code": 503, "message": message}})
+
     def respond(self, status: int, body: object) -> None:
         text = body if isinstance(body, str) else json.dumps(body)
         self.writer.write(f"HTTP/1.1 {status} X\r\nConnection: close\r\n\r\n{text}".encode())
@@ -137,7 +142,9 @@ class ScriptedServer:
         elif self.automatic:
             prompt = call.body["prompt"]
             ids = self.tokenizer.encode(prompt).ids if isinstance(prompt, str) else prompt
-            call.finish(*self._answer(call.body, len(ids)), prompt_token_ids=ids)
+            call.finish(
+                *self._answer(call.body, len(ids)), cached_tokens=self._cached_tokens(call), prompt_token_ids=ids
+            )
         else:
             self.calls.put_nowait(call)
 
@@ -148,6 +155,9 @@ class ScriptedServer:
             call.event(error)
         else:
             call.respond(400, error)
+
+    def _cached_tokens(self, call: Call) -> int:
+        return 0
 
     def _answer(self, body: dict[str, Any], position: int) -> Sequence[int]:
         if "structured_outputs" in body and self.follows_grammars:

@@ -156,6 +156,6 @@ async def test_checks_keep_their_connection_while_new_ones_are_refused() -> None
 
     listener = await asyncio.start_server(serve, "127.0.0.1", 0)
     settings = WorkerSettings(engine="remote", engine_url=f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}")
-    async with aclosing(health.HealthMonitor(client.Client(settings), lambda: None)) as monitor:
+    async with aclosing(health.HealthMonitor(client.Client(settings), lambda _: None)) as monitor:
         monitor.start()
         await until(lambda: checks >= 3)

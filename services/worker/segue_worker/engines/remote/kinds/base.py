@@ -34,6 +34,10 @@ class ServerKind(ABC):
     """A path that answers at once, and without running the model."""
     unknown_rank: re.Pattern[str]
     """Matches the refusal of a data-parallel rank that does not exist. Group 1 is the number of ranks."""
+    full_queue: re.Pattern[str]
+    """Matches the refusal of a request for lack of room. Its status, 503, also has other causes."""
+    reports_crashes: bool
+    """Whether its API shows that its engine has crashed. Otherwise a crash looks like a kill or a frozen server."""
     responds_before_prefill: bool
     """Whether a stream's status 200 comes at once, rather than with the first token."""
     may_end_early: bool

@@ -39,6 +39,8 @@ class Sglang(ServerKind):
     cached_tokens_flag = "--enable-cache-report"
     health_path = "/ready"  # `/health` generates a token, and takes at least a second.
     unknown_rank = re.compile(r"routed_dp_rank=\d+ out of range \[0, (\d+)\)")
+    full_queue = re.compile(r"request queue is full|aborted by a higher priority request|waiting timeout reached")
+    reports_crashes = False
     responds_before_prefill = False
     may_end_early = True  # It also stops at its model's EOS, and lowers `max_tokens` to limits of its own.
     preempts_in_order = False  # It preempts the request with the least output, and queues that last.
@@ -61,7 +63,7 @@ class Sglang(ServerKind):
         return 0 if self._info.get("disable_radix_cache") else self._info.get("max_total_num_tokens")
 
     def health_error(self, problem: str) -> ServerError:
-        return NotReadyError(problem)  # After a crash, SGLang exits without a report.
+        return NotReadyError(problem)
 
     def needs_seed(self, job: GenerationRequest) -> bool:
         # One seed moves the whole batch to a slower sampler, so only a job that may have a client's seed sends it. But

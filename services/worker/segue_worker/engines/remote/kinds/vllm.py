@@ -19,6 +19,8 @@ class Vllm(ServerKind):
     cached_tokens_flag = "--enable-prompt-tokens-details"
     health_path = "/health"
     unknown_rank = re.compile(r"data_parallel_rank \d+ is out of range \[0, (\d+)\)")
+    full_queue = re.compile(r"The engine (is currently busy|has reached its prefill token backlog limit)")
+    reports_crashes = True
     responds_before_prefill = True
     may_end_early = False
     preempts_in_order = True

@@ -1,0 +1,133 @@
+"""The worker notices a server that has lost one of its models, or whose cache ignores salts."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+from tokenizers import Tokenizer
+
+from segue.protocol.messages import FinishReason
+from segue.supervision import handle_crashes
+from segue_worker.engines.remote import client, model_list
+from tests.services.worker.engines.driver import Driver, prompt
+from tests.services.worker.engines.remote.jobs import driving, ending, start
+from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer, listening
+from tests.support.polling import until
+
+ADAPTERS = {"sql": "/adapters/sql", "poems": "/adapters/poems"}
+
+
+@dataclass
+class ChangingServer(ScriptedServer):
+    """If `answer_listing` is set, it handles the requests for the model list."""
+
+    answer_listing: Callable[[Call], None] | None = None
+    listings: int = 0
+
+    def _route(self, path: str, headers: dict[str, str], call: Call) -> None:
+        if path == "/v1/models":
+            self.listings += 1
+            if self.answer_listing is not None:
+                self.answer_listing(call)
+                return
+        super()._route(path, headers, call)
+
+    async def wait_until_compared(self) -> None:
+        """Wait until the worker has handled a list that it requested after this call."""
+        before = self.listings
+        await until(lambda: self.listings >= before + 2)
+
+
+@pytest.fixture
+async def server(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ChangingServer]:
+    monkeypatch.setattr(client, "_GET_TIMEOUT_S", 100.0)
+    monkeypatch.setattr(model_list, "_INTERVAL_S", 0.01)
+    tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+    async with listening(ChangingServer(tokenizer, str(folder), adapters=ADAPTERS)) as server:
+        yield server
+
+
+@pytest.fixture
+async def exits() -> AsyncIterator[list[BaseException]]:
+    errors: list[BaseException] = []
+    with handle_crashes(lambda _, error: errors.append(error)):
+        yield errors
+
+
+@pytest.mark.parametrize("change", [{}, {"sql": "/adapters/other"}], ids=["unloaded", "replaced"])
+async def test_a_lost_adapter_is_not_offered_until_it_is_back(
+    driver: Driver, server: ChangingServer, exits, change: dict[str, str]
+) -> None:
+    sql = driver.info.adapters["sql"].fingerprint
+    running, call = await start(driver, server)
+    server.adapters = {"poems": ADAPTERS["poems"], "new": "/adapters/new", **change}
+    await server.wait_until_compared()
+    assert driver.engine.stats().missing_models == {sql}
+    ended = await ending(driver, driver.submit(driver.reserve(prompt(10), fingerprint=sql)))
+    assert "no longer has" in ended.error and not ended.invalid and server.calls.empty()
+
+    server.adapters = ADAPTERS
+    await server.wait_until_compared()
+    assert not driver.engine.stats().missing_models
+    call.finish(7, 8, 9, 10)
+    assert (await ending(driver, running)).finish_reason is FinishReason.LENGTH
+    assert not exits
+
+
+@pytest.mark.parametrize("change", [{"id": "renamed"}, {"root": "/other"}, {"max_model_len": 100}], ids=str)
+async def test_another_base_model_stops_the_worker_without_blame(
+    driver: Driver, server: ChangingServer, exits, change: dict[str, object]
+) -> None:
+    await start(driver, server)
+    entry = {"id": "served", "root": server.root, "max_model_len": 200_000} | change
+    server.answer_listing = lambda call: call.respond(200, {"data": [entry]})
+    await until(lambda: exits)
+    assert "changed or removed the model served" in str(exits[0])
+    assert driver.failure is None
+
+
+async def test_a_list_that_fails_or_hangs_changes_nothing(driver: Driver, server: ChangingServer, exits) -> None:
+    for fault in (
+        lambda call: call.respond(503, "no healthy upstream"),
+        lambda call: call.respond(200, {"data": []}),
+        lambda call: call.writer.close(),
+    ):
+        server.answer_listing = fault
+        await server.wait_until_compared()
+
+    hanging: list[Call] = []
+    server.answer_listing = hanging.append
+    await until(lambda: hanging)
+    run, call = await start(driver, server)
+    call.fail()  # The job ends after a health check.
+    await ending(driver, run)
+    await until(lambda: driver.engine.stats().silence_ms == 0)
+    assert not exits and not driver.engine.stats().missing_models
+
+
+@dataclass
+class CachingServer(ScriptedServer):
+    """Reports a cache hit for a prompt that it has seen."""
+
+    honours_salts: bool = True
+    seen: set[tuple[str, str]] = field(default_factory=set)
+
+    def _cached_tokens(self, call: Call) -> int:
+        key = (call.body.get("cache_salt", "") if self.honours_salts else "", str(call.body["prompt"]))
+        is_hit = key in self.seen
+        self.seen.add(key)
+        return len(call.body["prompt"]) - 1 if is_hit else 0
+
+
+@pytest.mark.parametrize("honours_salts", [True, False])
+async def test_a_cache_that_ignores_salts_is_reported_once(
+    server: ScriptedServer, caplog: pytest.LogCaptureFixture, honours_salts: bool
+) -> None:
+    caching = CachingServer(server.tokenizer, server.root, ranks=2, honours_salts=honours_salts)
+    async with listening(caching), driving(caching):
+        levels = [record.levelno for record in caplog.records if "ignores cache_salt" in record.getMessage()]
+    assert levels == ([] if honours_salts else [logging.ERROR])

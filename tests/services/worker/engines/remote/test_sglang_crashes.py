@@ -1,0 +1,81 @@
+"""SGLang reports no crash, so every end other than an orderly shutdown names the prompts that it was computing."""
+
+# ruff: noqa: F811
+from __future__ import annotations
+
+import pytest
+
+from segue_worker.engines.base import EngineFailed, JobEnded, JobStarted
+from segue_worker.engines.remote import health
+from tests.services.worker.engines.driver import Driver, prompt
+from tests.services.worker.engines.remote.jobs import ending, start
+from tests.services.worker.engines.remote.scripted_sglang import NOT_READY, ScriptedSglang
+from tests.services.worker.engines.remote.test_health import exits  # noqa: F401
+from tests.services.worker.engines.remote.test_sglang import server  # noqa: F401
+from tests.support.polling import until
+
+
+async def test_a_connection_that_closes_in_prefill_may_be_a_crash(
+    driver: Driver, server: ScriptedSglang, exits
+) -> None:
+    run, _ = await start(driver, server)
+    server.kill()
+    await until(lambda: exits)
+    assert driver.failure == EngineFailed(may_be_kill=True)
+    assert driver.running_at_failure == [run.assignment] and run.events_of(JobStarted)
+
+
+async def test_a_request_whose_connection_closed_is_not_sent_again(
+    driver: Driver, server: ScriptedSglang, exits
+) -> None:
+    run, call = await start(driver, server)
+    call.writer.close()
+    await until(lambda: run.events_of(JobEnded) or not server.calls.empty())
+    assert "connection to the server failed" in (await ending(driver, run)).error
+    assert server.calls.empty() and not exits
+
+
+async def test_a_request_that_never_reached_the_server_has_not_started(driver: Driver, server: ScriptedSglang) -> None:
+    server.refuse_connections()
+    run = driver.submit(driver.reserve(prompt(10)))
+    await until(lambda: driver.engine.stats().silence_ms > 100)
+    assert not run.events
+    await server.listen()
+    await server.calls.get()
+    await until(lambda: run.events_of(JobStarted))
+
+
+async def test_a_prompt_that_routers_moved_away_during_the_silence_is_still_named(
+    driver: Driver, server: ScriptedSglang, exits, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, call = await start(driver, server)
+    server.health = (502, "Bad Gateway")
+    await until(lambda: server.readiness_failures)
+    driver.engine.cancel(run.assignment)
+    await call.closed.wait()
+    monkeypatch.setattr(health, "_MAX_SILENCE_S", 0.0)
+    await until(lambda: exits)
+    assert driver.failure == EngineFailed(may_be_kill=True)
+    assert driver.running_at_failure == [run.assignment]
+
+    await driver.engine.aclose()
+    assert run.events[-1] == JobEnded(run.assignment, cancelled=True)
+
+
+async def test_a_cancelled_job_ends_when_the_silence_does(driver: Driver, server: ScriptedSglang) -> None:
+    run, call = await start(driver, server)
+    server.health = (502, "Bad Gateway")
+    await until(lambda: server.readiness_failures)
+    driver.engine.cancel(run.assignment)
+    await call.closed.wait()
+    server.health = (200, "")
+    assert (await ending(driver, run)).cancelled
+
+
+async def test_a_kill_after_sigterm_names_no_prompt(driver: Driver, server: ScriptedSglang, exits) -> None:
+    await start(driver, server)
+    server.health = NOT_READY
+    await until(lambda: server.readiness_failures > 1)
+    server.kill()
+    await until(lambda: exits)
+    assert driver.failure is None
