@@ -48,7 +48,7 @@ class Worker:
 
     Attributes:
         state: `ready`, `draining`, `unreachable` (no tunnel), `unlisted` (not in the catalog), or `suspended` (it
-            failed requests that then succeeded elsewhere, so the router sends it only an occasional one as a test).
+            failed requests that then succeeded elsewhere, or has become slow).
         models: Served names, or shortened fingerprints while the names are unknown.
         running: Accepted requests that are not waiting for a lane.
         lanes: The most requests that it can run at once.
@@ -58,6 +58,8 @@ class Worker:
         kv_cached_tokens: KV cache that is kept for reuse and can be evicted.
         standby_eligible_tokens: The tokens of its running requests that are long enough for a standby copy.
         standby_copied_tokens: The part of those tokens that has a copy.
+        step_ms: The time of its latest decode steps, or 0 until it is measured.
+        slowdown: How many times slower they are than its earlier ones at that load.
     """
 
     name: str
@@ -72,6 +74,8 @@ class Worker:
     kv_total_tokens: int
     standby_eligible_tokens: int = 0
     standby_copied_tokens: int = 0
+    step_ms: float = 0.0
+    slowdown: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -267,6 +271,8 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
         kv_total_tokens=pages.total * heartbeat.page_tokens,
         standby_eligible_tokens=heartbeat.standby_eligible_tokens,
         standby_copied_tokens=heartbeat.standby_copied_tokens,
+        step_ms=heartbeat.pace.step_ms,
+        slowdown=heartbeat.pace.slowdown,
     )
 
 

@@ -188,6 +188,19 @@ tests:
               runbook: docs/runbook.md#seguecatalogwatchstale
   - interval: 1m
     input_series:
+      - {series: 'segue_worker_slowdown_ratio{instance="bad"}', values: 1x1 10x10}
+      - {series: 'segue_worker_slowdown_ratio{instance="good"}', values: 1x1 10x2 1x7}
+    alert_rule_test:
+      - {alertname: SegueWorkerSlow, eval_time: 4m}
+      - alertname: SegueWorkerSlow
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: bad}
+            exp_annotations:
+              summary: A worker's decode steps take over four times as long as they did at that load.
+              runbook: docs/runbook.md#segueworkerslow
+  - interval: 1m
+    input_series:
       - {series: 'segue_worker_engine_preemptions_total{instance="bad"}', values: 0x4 1x10}
       - {series: 'segue_worker_engine_preemptions_total{instance="good"}', values: 1x15}
     alert_rule_test:

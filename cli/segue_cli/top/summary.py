@@ -10,6 +10,7 @@ from rich.text import Text
 
 from segue_cli.overview import Fleet, Overview, Traffic, Worker
 
+_MIN_SHOWN_SLOWDOWN = 2.0
 _BAR_CHARS = 10
 _STATE_STYLES = {"ready": "green", "degraded": "yellow", "draining": "yellow", "unlisted": "yellow"}
 
@@ -76,7 +77,7 @@ def _workers(fleet: Fleet) -> Table:
     table = Table(box=None, header_style="bold", pad_edge=False, collapse_padding=True)
     table.add_column("worker", overflow="fold")
     table.add_column("state", no_wrap=True)
-    for heading in ("running", "waiting", "queue ms", "KV in use", "cached"):
+    for heading in ("running", "waiting", "queue ms", "step ms", "KV in use", "cached"):
         table.add_column(heading, justify="right", no_wrap=True)
 
     several_models = len({tuple(worker.models) for worker in fleet.workers}) > 1
@@ -88,9 +89,17 @@ def _workers(fleet: Fleet) -> Table:
         has_heartbeat = worker.kv_total_tokens > 0
         if has_heartbeat:
             cells += [f"{worker.running}/{worker.lanes}", str(worker.waiting), f"{worker.queue_ms:,.0f}"]
-            cells += _kv_cells(worker)
+            cells += [_pace_cell(worker), *_kv_cells(worker)]
         table.add_row(*cells)
     return table
+
+
+def _pace_cell(worker: Worker) -> Text:
+    """Return the time of a decode step, with the slowdown if that is large, as in `200 (10x)`."""
+    cell = Text(f"{worker.step_ms:,.0f}" if worker.step_ms else "-")
+    if worker.slowdown >= _MIN_SHOWN_SLOWDOWN:
+        cell.append(f" ({worker.slowdown:.0f}x)", "yellow")
+    return cell
 
 
 def _kv_cells(worker: Worker) -> list[RenderableType]:

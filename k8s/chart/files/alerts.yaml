@@ -100,6 +100,13 @@ groups:
         annotations:
           summary: A catalog gets no updates from etcd.
           runbook: docs/runbook.md#seguecatalogwatchstale
+      - alert: SegueWorkerSlow
+        expr: segue_worker_slowdown_ratio > 4
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A worker's decode steps take over four times as long as they did at that load.
+          runbook: docs/runbook.md#segueworkerslow
       - alert: SegueEnginePreempted
         # Segue's own preemptions, segue_worker_results_total{status="preempted"}, are routine and have no alert.
         expr: increase(segue_worker_engine_preemptions_total[15m]) > 0

@@ -683,6 +683,15 @@ class TierCost:
 
 
 @dataclass(frozen=True, slots=True)
+class Pace:
+    """The time of a worker's latest decode steps without any prefill. All fields are 0 until it has been measured."""
+
+    step_ms: float = 0.0
+    slowdown: float = 0.0  # How many times slower its recent steps are than its earlier ones at the same load.
+    age_ms: float = 0.0  # The time since `step_ms` was measured.
+
+
+@dataclass(frozen=True, slots=True)
 class Heartbeat:
     """A worker's periodic report of its load, measured costs and cached prefixes.
 
@@ -751,6 +760,7 @@ class Heartbeat:
     standby_eligible_tokens: int = 0
     standby_copied_tokens: int = 0
     allows_overtaking: bool = False
+    pace: Pace = Pace()
 
 
 @dataclass(frozen=True, slots=True)
@@ -768,6 +778,15 @@ class CrashReport:
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
     """Asks a worker for a snapshot of its device and a new listing of its RAM and SSD tiers."""
+
+
+TEST_PROMPT_TOKENS = 512
+"""The length of the prompt that a worker runs for a `MeasureRequest`."""
+
+
+@dataclass(frozen=True, slots=True)
+class MeasureRequest:
+    """Asks an idle worker to run a test prompt, which replaces its pace and its costs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -805,6 +824,7 @@ TunnelValue = (
     | Heartbeat
     | CrashReport
     | SnapshotRequest
+    | MeasureRequest
     | ElectTunnel
     | UnknownMessage
 )

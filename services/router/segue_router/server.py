@@ -86,7 +86,7 @@ class Router:
 
         # Worker connections. `fleet` is routing's view of the live workers, which `monitor` updates from their
         # heartbeats. `workers` owns the pool of tunnels to them, and `worker_routes` indexes the routes on these.
-        fleet = Fleet(on_suspension=_log_suspension)
+        fleet: Fleet = Fleet(on_suspension=lambda worker, suspended: _log_suspension(fleet, worker, suspended))
         codec = TunnelCodec()
         self.worker_routes = Registry()
         self.monitor = WorkerMonitor(settings.discovery_config(), fleet, codec, self.machine, feed)
@@ -308,8 +308,12 @@ def _ignored_messages(router: Router) -> dict[tuple[str, ...], float]:
     return {(peer, reason): count for peer, counts in by_peer.items() for reason, count in counts.items()}
 
 
-def _log_suspension(worker: str, suspended: bool) -> None:
-    if suspended:
+def _log_suspension(fleet: Fleet, worker: str, suspended: bool) -> None:
+    if suspended and worker in fleet.suspensions.slow:
+        pace = fleet.views()[worker].pace
+        problem = "worker suspended: it has become slow; check its device and its node"
+        log.warning(problem, worker=worker, step_ms=round(pace.step_ms), slowdown=round(pace.slowdown, 1))
+    elif suspended:
         log.warning("worker suspended: it fails requests that succeed elsewhere; check its log", worker=worker)
     else:
         log.info("worker no longer suspended", worker=worker)

@@ -43,6 +43,8 @@ class WorkerCounts:
     spec_decode_num_draft_tokens: int = counter("Tokens that speculative decoding proposed")
     spec_decode_num_accepted_tokens: int = counter("Draft tokens that the model confirmed")
     standby_tokens: dict[str, int] = gauge_by("state", (), "Tokens of running requests that may have a standby copy")
+    decode_step_seconds: float = gauge("Mean time of the latest decode steps without any prefill")
+    slowdown_ratio: float = gauge("How many times slower recent steps are than earlier ones at the same load")
     tunnels: int = gauge("Open tunnels from routers")
     registered: int = gauge("1 while the worker holds an unexpired catalog lease")
 
@@ -80,6 +82,7 @@ def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
     stats = worker.engine.stats()
     phases = worker.machine.request_phases()
     standby = worker.storage.standby.running_tokens()
+    pace = worker.observer.pace()
     return WorkerCounts(
         num_requests_running=phases.count(Phase.PREFILLING) + phases.count(Phase.DECODING),
         num_requests_waiting=load.waiting,
@@ -93,6 +96,8 @@ def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
         spec_decode_num_draft_tokens=stats.draft_tokens - warmup.draft_tokens,
         spec_decode_num_accepted_tokens=stats.accepted_tokens - warmup.accepted_tokens,
         standby_tokens={"copied": standby.copied, "uncopied": standby.eligible - standby.copied},
+        decode_step_seconds=pace.step_ms / 1e3,
+        slowdown_ratio=pace.slowdown,
         tunnels=worker.attach.registry.snapshot().tunnels,
         registered=int(worker.registration.registered),
     )

@@ -26,6 +26,7 @@ from segue_worker.endpoint.drain import Drainer
 from segue_worker.endpoint.heartbeats import HeartbeatSender
 from segue_worker.endpoint.interpreter import Interpreter
 from segue_worker.endpoint.observer import Observer
+from segue_worker.endpoint.pace import PaceMeter
 from segue_worker.endpoint.registration import Registration
 from segue_worker.endpoint.servicer import WorkerServicer
 from segue_worker.endpoint.watchdog import EngineWatchdog
@@ -88,8 +89,9 @@ class Worker:
         )
 
         timeout_s = settings.effective_engine_timeout_s
+        pace = PaceMeter()
         self.observer = Observer(
-            registration.worker_id, settings.zone, self.machine, engine, storage, bundle, timeout_s
+            registration.worker_id, settings.zone, self.machine, engine, pace, storage, bundle, timeout_s
         )
         self.heartbeats = HeartbeatSender(self.observer)
         self.restores = RestoreManager(
@@ -98,7 +100,14 @@ class Worker:
         # Only the default timeout adapts to slow steps. A timeout that the operator has set is exact.
         self.watchdog = EngineWatchdog(engine, timeout_s, allow_slow_steps=settings.engine_timeout_s is None)
         self.interpreter = Interpreter(
-            self.machine, engine, self.restores, storage.checkpointer, storage.standby, self.heartbeats, self.watchdog
+            self.machine,
+            engine,
+            self.restores,
+            storage.checkpointer,
+            storage.standby,
+            self.heartbeats,
+            self.watchdog,
+            pace,
         )
 
         self.drainer = Drainer(

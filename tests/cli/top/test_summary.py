@@ -38,7 +38,7 @@ def record(
 
 def test_workers_show_their_state_queue_and_kv_usage() -> None:
     load = {"active": 5, "waiting": 2, "queue_ms": 1_250, "pages": {"total": 100, "free": 50, "evictable": 20}}
-    heartbeat = {"lanes": 8, "page_tokens": 16, "load": load}
+    heartbeat = {"lanes": 8, "page_tokens": 16, "load": load, "pace": {"step_ms": 200, "slowdown": 9.8}}
     statuses = [
         router_pb2.WorkerStatus(endpoint={"worker": "busy"}, heartbeat=heartbeat, tunnels=2, listed=True),
         router_pb2.WorkerStatus(endpoint={"worker": "drained"}, listed=True),
@@ -50,7 +50,7 @@ def test_workers_show_their_state_queue_and_kv_usage() -> None:
     assert lines[1:3] == ["workers 1 of 3 ready", "queue 3 running, 2 waiting on workers, 4 waiting in this router"]
     assert "--catalog HOST:PORT" in lines[3]
     # Of 5 accepted requests, 2 wait and 3 run. Of 100 pages, 50 are free, 20 are cached and 30 are in use.
-    assert lines[-3:] == ["busy ready 3/8 2 1,250 ███▒▒····· 30% 20%", "drained draining", "[silent] unreachable"]
+    assert lines[-3:] == ["busy ready 3/8 2 1,250 200 (10x) ███▒▒····· 30% 20%", "drained draining", "[silent] unreachable"]
 
 
 def test_hit_rate_and_ttft_count_each_request_once() -> None:

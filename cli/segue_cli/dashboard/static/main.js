@@ -51,12 +51,13 @@ function workers(fleet) {
   if (!fleet.workers.length) return empty("No worker has registered yet. Loading a model can take minutes.");
   const columns = [
     ["Worker"], ["State"], ["Model", "muted"], ["Running", "number"], ["Waiting", "number"], ["Queue delay", "number"],
-    [["KV cache ", legend("used", "in use"), legend("cached", "cached")], "grow"], ["Tokens", "number"],
+    ["Decode step", "number"], [["KV cache ", legend("used", "in use"), legend("cached", "cached")], "grow"], ["Tokens", "number"],
   ];
   const load = (worker) => [
     `${worker.running} / ${worker.lanes}`,
     count(worker.waiting),
     duration(worker.queue_ms),
+    worker.step_ms ? duration(worker.step_ms) : "–",
     bar({ used: worker.kv_used_tokens, cached: worker.kv_cached_tokens }, worker.kv_total_tokens),
     `${count(worker.kv_used_tokens + worker.kv_cached_tokens)} / ${count(worker.kv_total_tokens)}`,
   ];
@@ -64,7 +65,7 @@ function workers(fleet) {
     html("b", {}, worker.name),
     badge(worker.state),
     worker.models.join(", "),
-    ...(worker.kv_total_tokens ? load(worker) : ["–", "–", "–", "no heartbeat", "–"]),
+    ...(worker.kv_total_tokens ? load(worker) : ["–", "–", "–", "–", "no heartbeat", "–"]),
   ]));
 }
 

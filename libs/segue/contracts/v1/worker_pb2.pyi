@@ -11,7 +11,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class TunnelMessage(_message.Message):
-    __slots__ = ("offer", "cancel", "offer_reply", "delta", "result", "heartbeat", "snapshot_request", "elect", "run", "crash_report")
+    __slots__ = ("offer", "cancel", "offer_reply", "delta", "result", "heartbeat", "snapshot_request", "elect", "run", "crash_report", "measure_request")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
     OFFER_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -22,6 +22,7 @@ class TunnelMessage(_message.Message):
     ELECT_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     CRASH_REPORT_FIELD_NUMBER: _ClassVar[int]
+    MEASURE_REQUEST_FIELD_NUMBER: _ClassVar[int]
     offer: Offer
     cancel: Cancel
     offer_reply: OfferReply
@@ -32,7 +33,8 @@ class TunnelMessage(_message.Message):
     elect: ElectTunnel
     run: _common_pb2.TokenRun
     crash_report: CrashReport
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., offer_reply: _Optional[_Union[OfferReply, _Mapping]] = ..., delta: _Optional[_Union[Delta, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., elect: _Optional[_Union[ElectTunnel, _Mapping]] = ..., run: _Optional[_Union[_common_pb2.TokenRun, _Mapping]] = ..., crash_report: _Optional[_Union[CrashReport, _Mapping]] = ...) -> None: ...
+    measure_request: MeasureRequest
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., offer_reply: _Optional[_Union[OfferReply, _Mapping]] = ..., delta: _Optional[_Union[Delta, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., elect: _Optional[_Union[ElectTunnel, _Mapping]] = ..., run: _Optional[_Union[_common_pb2.TokenRun, _Mapping]] = ..., crash_report: _Optional[_Union[CrashReport, _Mapping]] = ..., measure_request: _Optional[_Union[MeasureRequest, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("assignment", "epoch", "request", "fingerprint", "candidate", "chain", "tenant_weight", "suspect", "shared_tokens", "starved_ms", "reserve_if_declined", "prompt_key")
@@ -259,7 +261,7 @@ class TierCost(_message.Message):
     def __init__(self, tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., latency_ms: _Optional[float] = ..., bytes_per_ms: _Optional[float] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("worker", "epoch", "sequence", "repeats", "draining", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens", "tokenizer", "held", "held_reset", "routers", "engine_timeout_ms", "engine_silence_ms", "ranks", "min_stored_tokens", "standby_eligible_tokens", "standby_copied_tokens", "allows_overtaking")
+    __slots__ = ("worker", "epoch", "sequence", "repeats", "draining", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens", "tokenizer", "held", "held_reset", "routers", "engine_timeout_ms", "engine_silence_ms", "ranks", "min_stored_tokens", "standby_eligible_tokens", "standby_copied_tokens", "allows_overtaking", "pace")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -289,6 +291,7 @@ class Heartbeat(_message.Message):
     STANDBY_ELIGIBLE_TOKENS_FIELD_NUMBER: _ClassVar[int]
     STANDBY_COPIED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     ALLOWS_OVERTAKING_FIELD_NUMBER: _ClassVar[int]
+    PACE_FIELD_NUMBER: _ClassVar[int]
     worker: str
     epoch: int
     sequence: int
@@ -318,7 +321,22 @@ class Heartbeat(_message.Message):
     standby_eligible_tokens: int
     standby_copied_tokens: int
     allows_overtaking: bool
-    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., repeats: _Optional[int] = ..., draining: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ..., tokenizer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[HeldObjects, _Mapping]]] = ..., held_reset: _Optional[bool] = ..., routers: _Optional[int] = ..., engine_timeout_ms: _Optional[int] = ..., engine_silence_ms: _Optional[int] = ..., ranks: _Optional[int] = ..., min_stored_tokens: _Optional[int] = ..., standby_eligible_tokens: _Optional[int] = ..., standby_copied_tokens: _Optional[int] = ..., allows_overtaking: _Optional[bool] = ...) -> None: ...
+    pace: Pace
+    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., repeats: _Optional[int] = ..., draining: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ..., tokenizer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[HeldObjects, _Mapping]]] = ..., held_reset: _Optional[bool] = ..., routers: _Optional[int] = ..., engine_timeout_ms: _Optional[int] = ..., engine_silence_ms: _Optional[int] = ..., ranks: _Optional[int] = ..., min_stored_tokens: _Optional[int] = ..., standby_eligible_tokens: _Optional[int] = ..., standby_copied_tokens: _Optional[int] = ..., allows_overtaking: _Optional[bool] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ...) -> None: ...
+
+class Pace(_message.Message):
+    __slots__ = ("step_ms", "slowdown", "age_ms")
+    STEP_MS_FIELD_NUMBER: _ClassVar[int]
+    SLOWDOWN_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    step_ms: float
+    slowdown: float
+    age_ms: float
+    def __init__(self, step_ms: _Optional[float] = ..., slowdown: _Optional[float] = ..., age_ms: _Optional[float] = ...) -> None: ...
+
+class MeasureRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class SnapshotRequest(_message.Message):
     __slots__ = ()

@@ -32,6 +32,7 @@ _TUNNEL_FIELDS: dict[type, str] = {
     messages.Heartbeat: "heartbeat",
     messages.CrashReport: "crash_report",
     messages.SnapshotRequest: "snapshot_request",
+    messages.MeasureRequest: "measure_request",
     messages.ElectTunnel: "elect",
 }
 _DELIVERY_FIELDS: dict[type, str] = {

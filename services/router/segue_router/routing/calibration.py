@@ -2,7 +2,7 @@
 
 Workers measure their own speed and send it in heartbeats. It is adjusted as follows (docs/routing.md, "Calibration"):
 
-- Reports are noisy, so they are averaged over heartbeats (`CostModel.update`).
+- Reports are noisy, so they are averaged over heartbeats, afresh if the worker gets twice as fast (`CostModel.update`).
 - A worker's prefill rate may be biased, so it is corrected by the times of finished requests (`CostModel.learn`).
 - Some noise remains, so prefill rates close to the workers' median are treated as equal (`snap_to_median`).
 - Round trips and bookkeeping appear in no rate, so they are learned as a fixed time (`OverheadEstimator`).
@@ -99,15 +99,18 @@ class CostModel:
         return self._device_latency_ms + size * self._device_ms_per_byte
 
     def update(self, heartbeat: Heartbeat) -> None:
-        """Blend a heartbeat's costs into the averages."""
-        self._reports += 1
-        factor = max(SMOOTHING_FACTOR, 1 / self._reports)  # The first reports form a plain mean.
-        prefill = {cost.up_to_tokens: cost.ms_per_token for cost in heartbeat.prefill}
-        decode = {cost.lanes: cost.step_ms for cost in heartbeat.decode}
-        measured_tiers = [cost for cost in heartbeat.tiers if cost.bytes_per_ms > 0]
+        """Blend a heartbeat's costs into the averages. Those that are negative or not finite are left out."""
+        prefill = {cost.up_to_tokens: cost.ms_per_token for cost in heartbeat.prefill if is_duration(cost.ms_per_token)}
+        decode = {cost.lanes: cost.step_ms for cost in heartbeat.decode if is_duration(cost.step_ms)}
+        measured_tiers = [
+            cost for cost in heartbeat.tiers if 0 < cost.bytes_per_ms < math.inf and is_duration(cost.latency_ms)
+        ]
         latency_ms = {cost.tier: cost.latency_ms for cost in measured_tiers}
         ms_per_byte = {cost.tier: 1 / cost.bytes_per_ms for cost in measured_tiers}
 
+        has_recovered = 2 * min(decode.values(), default=math.inf) < min(self._decode.values(), default=0.0)
+        self._reports = 1 if has_recovered else self._reports + 1
+        factor = max(SMOOTHING_FACTOR, 1 / self._reports)  # The first reports form a plain mean.
         self._prefill = _blend(self._prefill, prefill, factor)
         self._longest_prefill = max(prefill, default=0)
         self._decode = _blend(self._decode, decode, factor)
@@ -136,6 +139,11 @@ class CostModel:
         self._uncorrected_ms = _CORRECTION_DECAY * self._uncorrected_ms + predicted_ms / candidate.correction
         low, high = CORRECTION_BOUNDS
         self.prefill_correction = min(high, max(low, self._measured_ms / self._uncorrected_ms))
+
+
+def is_duration(ms: float) -> bool:
+    """Return whether a worker's report is finite and not negative. NaN would win every comparison of scores."""
+    return 0 <= ms < math.inf
 
 
 def snap_to_median(rates: Sequence[float], tolerance: float) -> list[float]:

@@ -34,8 +34,8 @@ class FilterContext:
             output tokens.
         failed: The workers that have failed this request.
         avoid: The workers to rank last. They include all that have declined it since its last token.
-        suspended: The workers that get no requests for a while because they have failed too many. A worker is left out
-            if it may get this request as a test of its recovery.
+        suspended: The workers that get no requests for a while, because they fail them or are slow. A worker is left
+            out if it may get this request as a test of its recovery.
         draining_holders: The draining workers that may still take the request. See `find_draining_holders`.
         capacity_exempt: The workers that get an offer even if they are full, because they can preempt other answers
             or keep capacity free for a starved request.
@@ -108,7 +108,7 @@ def has_not_failed(view: WorkerView, context: FilterContext) -> bool:
 
 
 def is_not_suspended(view: WorkerView, context: FilterContext) -> bool:
-    """Accept a worker unless it is suspended for failing too many requests."""
+    """Accept a worker unless it is suspended."""
     return view.worker not in context.suspended
 
 

@@ -14,8 +14,9 @@ sees a queue of 300 ms and 80 free pages. The acceptance reports the pages, and 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from cachetools import LRUCache
@@ -28,10 +29,11 @@ from segue.protocol.messages import (
     Heartbeat,
     Load,
     OfferReply,
+    Pace,
     Tier,
     WorkerProcess,
 )
-from segue_router.routing.calibration import AnswerLengths, CostModel, OverheadEstimator
+from segue_router.routing.calibration import AnswerLengths, CostModel, OverheadEstimator, is_duration
 from segue_router.routing.config import ROUTING_CONFIG, RoutingConfig
 from segue_router.routing.discovery import HeartbeatAccepted, WorkerRemoved
 from segue_router.routing.feedback import (
@@ -111,6 +113,9 @@ class WorkerView:
         unlisted: It has been missing from the endpoint map for longer than the tunnel pool's grace period.
         unresponsive: It has missed a heartbeat or its engine is silent, and it may be lost.
         engine_expired: Its engine has been silent for so long that its requests should not wait for a handover.
+        pace: The latest valid one from its heartbeats.
+        timed_at_ms: When that pace was measured.
+        slowed_at_ms: Since when it has been much slower than it used to be, or None. `slow_workers` sets this.
         assumed_loads: This router's recent assignments, in the order of their offers.
         assignments: All of this router's running assignments.
         own_input_tokens: The sum of their input tokens.
@@ -136,6 +141,9 @@ class WorkerView:
     unlisted: bool = False
     unresponsive: bool = False
     engine_expired: bool = False
+    pace: Pace = field(default_factory=Pace)
+    timed_at_ms: float = -math.inf
+    slowed_at_ms: float | None = None
     assumed_loads: dict[AssignmentId, AssumedLoad] = field(default_factory=dict)
     assignments: dict[AssignmentId, RunningAssignment] = field(default_factory=dict)
     own_input_tokens: int = 0
@@ -169,7 +177,7 @@ class WorkerView:
 
     def set_load(self, load: Load, now_ms: float) -> None:
         """Store the counts that the worker has just reported."""
-        self.load = load
+        self.load = load if is_duration(load.queue_ms) else replace(load, queue_ms=self.queue_ms(now_ms))
         self.load_received_ms = now_ms
         self.other_assignments = max(0, load.active - len(self.assignments))
         self.other_context_tokens = max(0, load.context_tokens - self.own_input_tokens)
@@ -218,7 +226,7 @@ class Fleet:
         on_suspension: Called with a worker and whether it is now suspended.
 
     Attributes:
-        suspensions: The workers that fail too many requests to get more.
+        suspensions: The workers that get no requests, because they fail too many or are slow.
         prefix_index: The prefixes on the workers' devices.
         tier_index: The chunks in their RAM and on their SSDs.
         overhead: The learned part of TTFT that the workers' reported costs do not explain.
@@ -258,9 +266,13 @@ class Fleet:
         return not (view.draining or view.unresponsive or view.worker in self.suspensions.suspended)
 
     def leaving(self) -> LeavingWorkers:
-        """Return the worker processes that are draining or unresponsive. An unlisted one counts as draining."""
+        """Return the worker processes that are draining or unresponsive.
+
+        A worker counts as draining if it is unlisted, or is suspended for being slow.
+        """
         views = self._views.values()
-        draining = [view for view in views if view.heartbeat.draining or view.unlisted]
+        slow = set(self.suspensions.slow).intersection(self.suspensions.suspended)
+        draining = [view for view in views if view.heartbeat.draining or view.unlisted or view.worker in slow]
         staying = [view for view in views if self.takes_requests(view)]
         served = {fingerprint for view in staying for fingerprint in view.heartbeat.models}
         expired = [view for view in views if view.engine_expired and served.intersection(view.heartbeat.models)]
@@ -325,6 +337,10 @@ class Fleet:
         view.engine_expired = accepted.unresponsive and accepted.engine_expired
         view.costs.update(heartbeat)
         view.set_load(heartbeat.load, now_ms)
+        pace = heartbeat.pace
+        if pace.step_ms and all(map(is_duration, (pace.step_ms, pace.slowdown, pace.age_ms))):
+            view.pace = pace
+            view.timed_at_ms = now_ms - pace.age_ms
         if readiness_changed:  # The number of ready workers limits how many may be suspended.
             self.suspensions.update()
 

@@ -17,6 +17,7 @@ from collections.abc import Collection, Mapping
 from cachetools import LRUCache
 
 from segue.protocol.messages import Gone, Heartbeat, Tier
+from segue_router.routing.calibration import is_duration
 
 _MAX_OFFERED_PROMPTS = 65_536
 _MAX_EXPECTED_USES = 16  # Without a limit, the noise in a score would eventually pay for any copy.
@@ -106,7 +107,8 @@ class PrefixIndex:
                     self.drop(worker, Gone(prefix, Tier.INFLIGHT))
             elif resident.tier is Tier.INFLIGHT:
                 prefilling.add(prefix)
-                self._inflight.setdefault(prefix, {})[worker] = now_ms + resident.arrival_ms
+                arrival_ms = resident.arrival_ms if is_duration(resident.arrival_ms) else 0.0
+                self._inflight.setdefault(prefix, {})[worker] = now_ms + arrival_ms
         self.ends.update(new_ends)
 
     def drop(self, worker: str, gone: Gone) -> None:

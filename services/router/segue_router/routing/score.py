@@ -45,7 +45,7 @@ _INTERRUPTED_DECODE_WEIGHT = 0.5
 
 A lost worker's streams restore all at once and through several routers, so they take about twice the predicted time.
 """
-_DEVICE_TOLERANCE = 0.5
+DEVICE_TOLERANCE = 0.5
 """Workers whose speed is within this fraction of the median are assumed to decode equally fast.
 
 The decode term is large, so noise in it would move conversations between equal devices.
@@ -184,7 +184,7 @@ def worker_terms(
     reported = [view.costs.prefill_ms_per_token(prompt_tokens) for view in views]
     corrected = [rate * view.costs.prefill_correction for view, rate in zip(views, reported, strict=True)]
     calibrated = snap_to_median(corrected, SNAP_TOLERANCE)
-    rates = zip(views, reported, calibrated, snap_to_median(corrected, _DEVICE_TOLERANCE), strict=True)
+    rates = zip(views, reported, calibrated, snap_to_median(corrected, DEVICE_TOLERANCE), strict=True)
     shortest_steps_ms = [view.costs.shortest_step_ms for view in views if view.costs.shortest_step_ms]
     typical_step_ms = median_high(shortest_steps_ms or [0.0])
     mean_batch_size = sum([view.rank_batch_size for view in views]) / len(views)
@@ -210,7 +210,7 @@ def worker_terms(
         # Each other sequence adds one token's computation to a step, and the time to read its context.
         step_work_tokens = view.rank_batch_size + view.rank_context_tokens / _CONTEXT_TOKENS_PER_PREFILLED_TOKEN
         added_step_ms = step_work_tokens * device_rate
-        if view.costs.shortest_step_ms > (1 + _DEVICE_TOLERANCE) * typical_step_ms:
+        if view.costs.shortest_step_ms > (1 + DEVICE_TOLERANCE) * typical_step_ms:
             added_step_ms += view.costs.shortest_step_ms - typical_step_ms
 
         # A prefill counts at least as often as in the worker's own choice of a restore. The TTFT counts it once.

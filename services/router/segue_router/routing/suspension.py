@@ -6,6 +6,8 @@
 3. Faulty workers are suspended, the earliest first, up to a limit for each model (`_max_suspended`).
 4. After a backoff, a suspended worker gets one ordinary request as a probe. If the probe completes, the suspension
    ends. If it fails, the backoff doubles, and the client loses only the time of a retry on another worker.
+
+A slow worker (`slow_workers`) is suspended too, within the same limit. It gets no probe, because it tests itself.
 """
 
 from __future__ import annotations
@@ -75,6 +77,10 @@ class Suspensions:
             model, counts for the limit. Otherwise an adapter that no other worker has would prevent any suspension.
         engine_timeout_ms: Returns the engine's timeout from a worker's heartbeat.
         on_change: Called with a worker and whether it is now suspended.
+
+    Attributes:
+        suspended: The faulty and the slow workers, as far as the limit allows.
+        slow: The slow workers, earliest first.
     """
 
     def __init__(
@@ -84,6 +90,7 @@ class Suspensions:
         on_change: Callable[[str, bool], None],
     ) -> None:
         self.suspended: list[str] = []
+        self.slow: list[str] = []
         self._ready_models = ready_models
         self._engine_timeout_ms = engine_timeout_ms
         self._on_change = on_change
@@ -101,12 +108,13 @@ class Suspensions:
         return {
             worker
             for worker in self.suspended
-            if now_ms < self._faulty[worker].next_probe_ms + self._probe_delay_ms(worker, request)
+            if worker in self.slow
+            or now_ms < self._faulty[worker].next_probe_ms + self._probe_delay_ms(worker, request)
         }
 
     def offered(self, worker: str, now_ms: float) -> None:
         """Record an offer. If the worker is suspended, this is its probe, and the next one waits for a backoff."""
-        if worker in self.suspended:
+        if worker in self.suspended and worker in self._faulty:
             record = self._faulty[worker]
             record.last_probe_ms = now_ms
             record.next_probe_ms = now_ms + record.backoff_ms
@@ -134,16 +142,27 @@ class Suspensions:
             if self._records.get(failed_worker) is failure.record:
                 self._blame(failed_worker, failure, tenant, now_ms)
 
+    def set_slow(self, worker: str, is_slow: bool) -> None:
+        """Record whether a worker is slow. A completed attempt does not change that."""
+        if is_slow == (worker in self.slow):
+            return
+        if is_slow:
+            self.slow.append(worker)
+        else:
+            self.slow.remove(worker)
+        self.update()
+
     def forget(self, worker: str) -> None:
         """Forget a worker process that is gone."""
         self._records.pop(worker, None)
         self._faulty.pop(worker, None)
+        self.slow = [other for other in self.slow if other != worker]
         self.suspended = [other for other in self.suspended if other != worker]
         self.update()
 
     def update(self) -> None:
-        """Choose the faulty workers to suspend. Call this whenever `ready_models` changes."""
-        if not (self._faulty or self.suspended):
+        """Choose the workers to suspend. Call this whenever `ready_models` changes."""
+        if not (self._faulty or self.slow or self.suspended):
             return
         ready = {worker: models[:1] for worker, models in self._ready_models().items()}
         workers_by_model = Counter(model for models in ready.values() for model in models)
@@ -151,7 +170,7 @@ class Suspensions:
 
         before = self.suspended
         self.suspended = []
-        for worker in self._faulty:
+        for worker in dict.fromkeys([*self._faulty, *self.slow]):
             if worker in ready and all(allowance[model] for model in ready[worker]):
                 allowance.subtract(ready[worker])
                 self.suspended.append(worker)

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from cachetools import LRUCache
 
 from segue.protocol.errors import WireError
-from segue.protocol.messages import CrashReport, ElectTunnel, Heartbeat, SnapshotRequest
+from segue.protocol.messages import CrashReport, ElectTunnel, Heartbeat, MeasureRequest, SnapshotRequest
 from segue.protocol.wire.codec import TunnelCodec
 from segue.service.logs import get_logger
 from segue.silence import STEPS, SilenceClock
@@ -43,11 +43,13 @@ from segue_router.routing.discovery import (
     WorkerUnavailable,
 )
 from segue_router.routing.fleet import Fleet, LeavingWorkers, WorkerView
+from segue_router.routing.slow_workers import check_paces
 from segue_router.tunnel_pool.core.model import WorkerTarget
 from segue_router.tunnel_pool.pool import TunnelPool
 from segue_router.workers.heartbeat_order import HeartbeatOrder
 
 _CONTROL_RETRY_S = 0.1
+_PACE_CHECK_MS = 1_000.0  # Paces arrive in heartbeats, so more checks would find nothing new.
 
 log = get_logger(__name__)
 
@@ -148,7 +150,8 @@ class WorkerMonitor:
         self._replan_if_served_models_changed()
 
     async def run(self) -> None:
-        """Check for workers that have stopped sending, until cancelled."""
+        """Check for workers that have stopped sending or become slow, until cancelled."""
+        next_pace_check_ms = 0.0
         while True:
             await self._clock.step()  # This sleeps until the next check is due.
             now = self.listening_ms()
@@ -158,7 +161,16 @@ class WorkerMonitor:
                     entry.frames_at_last_check = entry.tunnel.frames_received
                     self.tracker.frame_received(tunnel_id, now)
             self._apply(self.tracker.tick(now))
+            if now >= next_pace_check_ms:
+                next_pace_check_ms = now + _PACE_CHECK_MS
+                self._check_paces()
             self._report_leaving_workers()
+
+    def _check_paces(self) -> None:
+        for worker in check_paces(self.fleet, now_ms()):
+            record = self.tracker.record(worker)
+            if record is not None and record.elected is not None:
+                self._send_control(record.elected, MeasureRequest())
 
     def _apply(self, effects: Sequence[DiscoveryEffect]) -> None:
         """Apply the tracker's effects, except `HeartbeatAccepted`, which `control_received` handles itself."""
@@ -264,7 +276,7 @@ class WorkerMonitor:
     def _connected_addresses(self, record: WorkerRecord) -> set[str]:
         return {self._tunnels[tunnel_id].address for tunnel_id in record.tunnels}
 
-    def _send_control(self, tunnel_id: int, message: ElectTunnel | SnapshotRequest) -> None:
+    def _send_control(self, tunnel_id: int, message: ElectTunnel | SnapshotRequest | MeasureRequest) -> None:
         entry = self._tunnels.get(tunnel_id)
         if entry is None:
             return

@@ -15,7 +15,15 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from segue.protocol.errors import UnknownFieldError, WireError
-from segue.protocol.messages import AssignmentId, Cancel, CrashReport, ElectTunnel, Offer, SnapshotRequest
+from segue.protocol.messages import (
+    AssignmentId,
+    Cancel,
+    CrashReport,
+    ElectTunnel,
+    MeasureRequest,
+    Offer,
+    SnapshotRequest,
+)
 from segue.protocol.wire.codec import TunnelCodec
 from segue.protocol.wire.merging import merge_runs
 from segue.service.logs import get_logger
@@ -172,6 +180,8 @@ class AttachServer:
                 self._heartbeats.elect(tunnel, message.term, message.sequence)
             case SnapshotRequest():  # The router needs the full set of cached prefixes, instead of changes.
                 self._heartbeats.send_snapshot(tunnel)
+            case MeasureRequest():
+                self._interpreter.run_test_prompt()
             case _:
                 self.ignored_messages += 1
 

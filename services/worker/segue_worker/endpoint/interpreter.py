@@ -37,11 +37,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from segue.continuation import tenancy
 from segue.protocol.inbox import Inbox
 from segue.protocol.messages import (
     LONG_CONVERSATION_TOKENS,
     AssignmentId,
     Cancel,
+    Candidate,
     DeclineReason,
     GenerationRequest,
     Offer,
@@ -89,7 +91,8 @@ from segue_worker.controller.events import (
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
 from segue_worker.endpoint.heartbeats import HeartbeatSender
-from segue_worker.endpoint.sinks import ResponseSink
+from segue_worker.endpoint.pace import PaceMeter
+from segue_worker.endpoint.sinks import NullSink, ResponseSink
 from segue_worker.endpoint.token_batcher import TokenBatcher
 from segue_worker.endpoint.tracing import AssignmentTrace
 from segue_worker.endpoint.watchdog import EngineWatchdog
@@ -107,10 +110,14 @@ from segue_worker.engines.base import (
     Reservation,
     TokensGenerated,
 )
+from segue_worker.engines.warm_up import build_test_prompt
 from segue_worker.kv_transfer.base import Checkpointer, StandbyReplication
 from segue_worker.kv_transfer.restore.manager import RestoreManager
 
 log = get_logger(__name__)
+
+TEST_PROMPT_IDLE_S = 10.0
+"""How long a worker must have been idle before it runs a test prompt. That also limits their rate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +148,7 @@ class Interpreter:
         standby: Has long conversations copied to other workers.
         heartbeats: Tells routers about the load and the cached prefixes.
         watchdog: Detects a hung engine and stalled streams.
+        pace: Times the engine's steps.
 
     Attributes:
         results: The number of results since startup, by status. Prefetches for handovers do not count.
@@ -157,6 +165,7 @@ class Interpreter:
         standby: StandbyReplication,
         heartbeats: HeartbeatSender,
         watchdog: EngineWatchdog,
+        pace: PaceMeter,
     ) -> None:
         self.machine = machine
         self.results = {status.name.lower(): 0 for status in ResultStatus if status is not ResultStatus.UNSPECIFIED}
@@ -168,6 +177,7 @@ class Interpreter:
         self._standby = standby
         self._heartbeats = heartbeats
         self._watchdog = watchdog
+        self._pace = pace
         watchdog.on_stall = self._fail_stalled
         self._inbox = Inbox(self._handle)
         self._batcher = TokenBatcher()
@@ -186,6 +196,7 @@ class Interpreter:
         self._cancelled_prefetches: dict[AssignmentId, _UnsentResult] = {}
         # When a turn of a long conversation last ended, in monotonic seconds. A drain waits for its next turn.
         self._long_turn_ended_at = -math.inf
+        self._idle_since = math.inf  # When the worker last released an assignment, or else began to accept them.
 
     # --- The main loop ---
 
@@ -219,6 +230,7 @@ class Interpreter:
                 self._watchdog.job_submitted(effect.assignment)
                 self._engine.submit(effect.assignment)
                 admitted = self._admitted[effect.assignment]
+                self._pace.job_submitted(effect.assignment, admitted.offer.request)
                 self._standby.note_started(effect.assignment, admitted.offer.request, admitted.reservation.chunk_hashes)
             case Stop():
                 was_restoring = self._restores.stop(effect.assignment)
@@ -250,6 +262,7 @@ class Interpreter:
     def set_epoch(self, epoch: int) -> None:
         """Start accepting offers addressed to the epoch that the catalog gave this process."""
         self._inbox.feed(Restarted(epoch))  # The machine begins every epoch with this event, including the first.
+        self._idle_since = time.monotonic()
 
     def offer(self, offer: Offer, tunnel_id: int, sink: ResponseSink) -> None:
         """Accept or decline an offer. The reply goes to `sink` at once, unless it must wait for preemptions."""
@@ -266,6 +279,19 @@ class Interpreter:
 
         if self.machine.phase(offer.assignment) is not Phase.GONE:
             self.on_admitted(offer.request)
+
+    def run_test_prompt(self) -> None:
+        """Measure the engine's pace and costs afresh, if it has been idle for `TEST_PROMPT_IDLE_S`."""
+        if not self.idle or self.machine.draining or time.monotonic() < self._idle_since + TEST_PROMPT_IDLE_S:
+            return
+        info = self._engine.describe()
+        max_tokens = min(info.model.max_context, self._page_counts().total * info.page_size)
+        request = build_test_prompt(max_tokens, info.model.vocab_size)
+        candidate = Candidate("", self.machine.epoch, info.model.fingerprint, Tier.NONE)
+        offer = Offer(AssignmentId(request.request_id, 1), candidate.epoch, request, candidate.fingerprint, candidate)
+        self._engine.forget_costs()
+        self.offer(offer, NullSink.tunnel_id, NullSink())
+        self._engine.purge(tenancy.owner(request.tenant_salt))  # Its KV cache is then neither kept nor stored.
 
     def decline_unknown_field(self, offer: Offer, detail: str, sink: ResponseSink) -> None:
         """Decline an offer that has a field of a newer protocol version. It must not reach the state machine."""
@@ -319,6 +345,7 @@ class Interpreter:
         the router must know by then that the prefix is cached here.
         """
         self._watchdog.observe(events)
+        self._pace.observe(events, time.monotonic() * 1e3)
         self._is_in_step = True
         self._step_pages = None
         try:
@@ -464,6 +491,7 @@ class Interpreter:
     def _release(self, assignment: AssignmentId) -> None:
         """Release the reservation, checkpoint its last chunks, and tell routers that capacity has come free."""
         admitted = self._admitted.pop(assignment)
+        self._idle_since = time.monotonic()
         self._step_pages = None
         for token_range in self._engine.release(assignment):
             self._checkpointer.enqueue(token_range)

@@ -15,10 +15,11 @@ from typing import cast
 from segue.contracts.v1 import registration_pb2, worker_pb2
 from segue.models.bundle import Bundle
 from segue.protocol.catalog_facts import Endpoint
-from segue.protocol.messages import Gone, Heartbeat, Load, Tier
+from segue.protocol.messages import Gone, Heartbeat, Load, Pace, Tier
 from segue.protocol.wire.convert import to_proto
 from segue.service.machine import node_id
 from segue_worker.controller.machine import WorkerMachine
+from segue_worker.endpoint.pace import PaceMeter
 from segue_worker.engines.base import Engine, EngineStats
 from segue_worker.kv_transfer.base import JournalCursor, KVStorage
 
@@ -54,6 +55,7 @@ class Observer:
         zone: str,
         machine: WorkerMachine,
         engine: Engine,
+        pace: PaceMeter,
         storage: KVStorage,
         bundle: Bundle | None,
         engine_timeout_s: float,
@@ -67,6 +69,7 @@ class Observer:
         self._bundle = bundle
         self._machine = machine
         self._engine = engine
+        self._pace = pace
         self._storage = storage
         self._engine_timeout_ms = round(engine_timeout_s * 1_000)
 
@@ -92,6 +95,10 @@ class Observer:
     def load(self) -> Load:
         """Return the current queue time, assignment counts and page counts."""
         return self._load(self._engine.stats())
+
+    def pace(self) -> Pace:
+        """Return the time of the engine's latest decode steps."""
+        return self._pace.pace(time.monotonic() * 1e3)
 
     def _load(self, stats: EngineStats) -> Load:
         return self._machine.load(self._engine.queue_ms(), stats.largest_group, time.monotonic() * 1e3)
@@ -156,6 +163,7 @@ class Observer:
             min_stored_tokens=self._storage.checkpointer.min_stored_tokens,
             standby_eligible_tokens=standby_tokens.eligible,
             standby_copied_tokens=standby_tokens.copied,
+            pace=self.pace(),
         )
         return heartbeat, ResidencyCursor(device.version, tiers.cursor, inflight_hashes)
 

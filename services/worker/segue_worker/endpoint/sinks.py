@@ -68,6 +68,18 @@ class TunnelSink:
         self._route.close(CloseReason.DONE)
 
 
+class NullSink:
+    """Discards the responses to a test prompt."""
+
+    tunnel_id = 0
+
+    def send(self, response: Response) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+
 class StreamSink:
     """Buffers responses for a direct `Generate` call. The request's `max_new_tokens` bounds the buffer.
 

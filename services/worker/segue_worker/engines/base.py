@@ -17,6 +17,7 @@ deliver its events on the event loop, and a method that is not `async` must neve
         start                   once
         warm_up                 once, before the first request
         set_tier_costs          about once a second
+        forget_costs            before a test prompt, while there is no job
         aclose                  at shutdown
 
     Each assignment, in this order (`endpoint/interpreter.py`, and `kv_transfer/restore` for the loads)
@@ -185,7 +186,7 @@ class EngineStats:
         coalesced_jobs: Jobs now waiting for another job to compute a shared prefix.
         preemptions: Engine preemptions, in which a running job lost its KV cache and had to recompute it. Admission
             should prevent them. The worker's own preemptions are not counted here.
-        prefilled_tokens: Prompt tokens computed since startup.
+        prefilled_tokens: Prompt tokens computed since startup, apart from those of test prompts.
         layers_started: Model layers begun since startup, which shows that a slow step is moving. 0 if unknown.
         draft_tokens: Tokens that speculative decoding has proposed since startup.
         accepted_tokens: Draft tokens that the model has accepted.
@@ -501,6 +502,10 @@ class Engine(KVConnector, Protocol):
 
     def set_tier_costs(self, costs: Sequence[TierCost]) -> None:
         """Receive the measured restore costs about once a second. An engine may use them to choose what to evict."""
+        ...
+
+    def forget_costs(self) -> None:
+        """Let the next steps replace the measured prefill and decode costs."""
         ...
 
     async def aclose(self) -> None:

@@ -14,7 +14,7 @@ the bin that is the next power of two from the position at which it ends:
     86.0
 
 The estimates err on the low side on purpose. A worker that looks too fast gets requests, which correct its estimates.
-A worker that looks too slow gets no requests, and would never be measured again.
+A worker that looks too slow gets no requests, and only a test prompt corrects its estimates (`is_outdated`).
 """
 
 from __future__ import annotations
@@ -92,6 +92,7 @@ class StepCosts:
     Attributes:
         step_tokens: Maximum tokens in one step.
         warming_up: Keep only the fastest samples, because early steps include compilation and compete with startup.
+        is_outdated: The next sample replaces all estimates, because the engine's speed may have changed.
         decode: The time of a decode-only step, by batch size.
         prefill: The time per token of a prefill-only step, by context bin.
         mixed_prefill: The time per prompt token of a step that also decodes, by context bin. The time for the decodes
@@ -100,6 +101,7 @@ class StepCosts:
 
     step_tokens: int
     warming_up: bool = False
+    is_outdated: bool = False
     decode: dict[int, Estimate] = field(default_factory=dict)
     prefill: dict[int, Estimate] = field(default_factory=dict)
     mixed_prefill: dict[int, Estimate] = field(default_factory=dict)
@@ -121,6 +123,11 @@ class StepCosts:
             context: The furthest position that any prompt reached. It selects the context bin.
             first_token: Whether a prompt finished and its first output token was sampled.
         """
+        if self.is_outdated:
+            self.is_outdated = False
+            for estimates in (self.decode, self.prefill, self.mixed_prefill):
+                estimates.clear()
+
         if not prefill_tokens:
             self._add_sample(self.decode, decodes, ms, weight=1.0)
             return

@@ -5,16 +5,24 @@ phases:
 
 1. One long prompt, repeated until it stops getting faster. This measures prefill and a decode batch of one.
 2. A short prompt in every lane. This measures a full decode batch.
+
+Later, a router can ask an idle worker for a test prompt, which takes the path of any other request.
 """
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
+
+from segue.protocol.messages import TEST_PROMPT_TOKENS, GenerationRequest
+from segue.token_ids import TokenIds
 
 WARMUP_NEW_TOKENS = 6
 """The output length of every dummy request."""
 
+_TEST_NEW_TOKENS = 40  # The remote engine needs over 32 tokens for one sample of its decode cost.
+_TEST_TENANT_SALT = secrets.token_hex(32)
 _LONG_PROMPT_TOKENS = 300
 _SHORT_PROMPT_TOKENS = 16
 
@@ -66,6 +74,29 @@ async def measure_steps(
         first_run_s = await time_batch(lanes, short_prompt)
         if compiles or first_run_s < _UNCOMPILED_BUDGET_S:
             await run_batch(lanes, short_prompt)
+
+
+def build_test_prompt(max_tokens: int, vocab: int) -> GenerationRequest:
+    """Build a test prompt for a worker whose context and KV cache have room for `max_tokens`.
+
+    It is marked as a prefetch, so it counts as no client's request and yields to those.
+    """
+    length = min(TEST_PROMPT_TOKENS, max_tokens // 2)
+    return GenerationRequest(
+        request_id=f"test-prompt-{secrets.token_hex(8)}",
+        model="",
+        tokens=TokenIds((vocab // 2,) * length),  # Special tokens are at a vocabulary's ends.
+        output_start=length,
+        max_new_tokens=min(_TEST_NEW_TOKENS, length),
+        tenant_salt=_TEST_TENANT_SALT,
+        deadline_ms=1,  # A worker only checks that it has not passed.
+        prefetch=True,
+    )
+
+
+def is_test_prompt(request: GenerationRequest) -> bool:
+    """Return whether `build_test_prompt` has built the request."""
+    return request.tenant_salt == _TEST_TENANT_SALT
 
 
 def has_converged(durations: Sequence[float]) -> bool:

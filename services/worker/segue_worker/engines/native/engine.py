@@ -81,6 +81,9 @@ class NativeEngine(PagedEngine):
     def stats(self) -> EngineStats:
         return replace(super().stats(), layers_started=self.loop.layers_started)
 
+    def forget_costs(self) -> None:
+        self.loop.forget_costs()
+
     def prefill_costs(self) -> Sequence[PrefillCost]:
         return self.loop.costs().prefill_table()
 

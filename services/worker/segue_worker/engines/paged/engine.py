@@ -71,6 +71,7 @@ from segue_worker.engines.base import (
 from segue_worker.engines.paged.coalescing import PrefillCoalescer
 from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.reload_cost import ReloadCost
+from segue_worker.engines.warm_up import is_test_prompt
 from segue_worker.paging.admission import AllocationRequest
 from segue_worker.paging.errors import PrefixGoneError, ReservationError
 from segue_worker.paging.eviction import EvictionReason
@@ -183,6 +184,9 @@ class PagedEngine(Engine):
     def start(self, sink: EventSink) -> None:
         self._sink = sink
         self._start_loop()
+
+    def forget_costs(self) -> None:
+        """Do nothing, unless the subclass measures its costs."""
 
     def set_tier_costs(self, costs: Sequence[TierCost]) -> None:
         self._reload_cost.update(self.prefill_costs(), costs)
@@ -302,7 +306,7 @@ class PagedEngine(Engine):
         batch: list[EngineEvent] = []
         for event in events:
             batch.append(event)
-            if isinstance(event, PrefillFinished):
+            if isinstance(event, PrefillFinished) and not is_test_prompt(self._jobs[event.assignment].request):
                 self._prefilled_tokens += event.computed_tokens
             if isinstance(event, PrefillProgress | PrefillFinished | TokensGenerated):
                 # A prefill event brings no new tokens, but the prompt tokens that it reports can complete chunks too.

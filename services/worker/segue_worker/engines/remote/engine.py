@@ -78,7 +78,7 @@ from segue_worker.engines.remote.health import HealthMonitor
 from segue_worker.engines.remote.model_list import ModelListMonitor
 from segue_worker.engines.remote.prefixes import DEFAULT_CHUNKS, RecentPrefixes
 from segue_worker.engines.remote.ranks import Job, Rank, Ranks
-from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS
+from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS, is_test_prompt
 from segue_worker.read_cost import CostMeter, ReadCost
 
 log = get_logger(__name__)
@@ -211,6 +211,9 @@ class RemoteEngine:
         self._costs.record(1e3 * (last_at - first_at) / (WARMUP_NEW_TOKENS - 1), decodes=1)
         self._costs.record(1e3 * (first_at - started_at), prefill_tokens=length, context=length, first_token=True)
         return cached_tokens
+
+    def forget_costs(self) -> None:
+        self._costs.is_outdated = True
 
     def set_tier_costs(self, costs: Sequence[TierCost]) -> None:
         """Do nothing, because there are no tiers."""
@@ -485,7 +488,8 @@ class RemoteEngine:
     def _record_prefill(self, job: Job, cached_tokens: int) -> None:
         """Count a finished job's computed prompt tokens, and learn the prefill rate if its time is representative."""
         length = len(job.request.tokens)
-        self._prefilled_tokens += length - cached_tokens
+        if not is_test_prompt(job.request):
+            self._prefilled_tokens += length - cached_tokens
 
         # After a long cache hit, the time is mostly that of sending the prompt. Prompt logprobs add time of their own.
         is_mostly_computed = cached_tokens < length / 2

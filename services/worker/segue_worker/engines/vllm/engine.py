@@ -82,7 +82,7 @@ from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.prefixes import PrefixTree
 from segue_worker.engines.vllm.process import HostProcess
 from segue_worker.engines.vllm.timing import predict_queue_ms, record_step
-from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS, measure_steps
+from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS, is_test_prompt, measure_steps
 from segue_worker.paging.admission import chain_matches
 from segue_worker.read_cost import CostMeter
 
@@ -112,6 +112,7 @@ class VllmEngine(Engine):
         self.last_update = protocol.Update(
             events=(), cached={}, evicted={}, free_blocks=process.ready.total_blocks, preemptions=0, prefilled_tokens=0
         )
+        self._test_prompt_tokens = 0  # The part of its `prefilled_tokens` that test prompts have caused.
         self._info = info
         self._images = images
         self._event_loop = asyncio.get_running_loop()
@@ -186,6 +187,9 @@ class VllmEngine(Engine):
             if result.error:
                 raise StartError(f"vLLM cannot run a test prompt ({result.error})", remedy="see its output above")
             self.release(result.assignment)
+
+    def forget_costs(self) -> None:
+        self._costs.is_outdated = True
 
     def set_tier_costs(self, costs: Sequence[TierCost]) -> None:
         """Ignore the costs, because vLLM always evicts the least recently used block."""
@@ -467,6 +471,8 @@ class VllmEngine(Engine):
         uncredited_keys.difference_update(first_copies)
         self._ledger.mark_cached(job.id, first_copies)
         self._ledger.advance(job.id, end, prefilling=end < len(job.tokens))
+        if is_test_prompt(job.request):
+            self._test_prompt_tokens += end - job.computed
         job.computed = end
 
         if end < len(job.tokens):
@@ -620,7 +626,7 @@ class VllmEngine(Engine):
             fetched_images=self._images.fetched if self._images else 0,
             delayed_jobs=awaiting_growth,
             preemptions=self.last_update.preemptions,
-            prefilled_tokens=self.last_update.prefilled_tokens,
+            prefilled_tokens=self.last_update.prefilled_tokens - self._test_prompt_tokens,
             draft_tokens=self.last_update.draft_tokens,
             accepted_tokens=self.last_update.accepted_tokens,
         )

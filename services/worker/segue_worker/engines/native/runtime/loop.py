@@ -192,6 +192,11 @@ class DeviceLoop:
         with self._lock:
             self._costs.warming_up = False
 
+    def forget_costs(self) -> None:
+        """Let the next step replace the measured costs."""
+        with self._lock:
+            self._costs.is_outdated = True
+
     def costs(self) -> StepCosts:
         """Return a copy of the measured costs."""
         with self._lock:

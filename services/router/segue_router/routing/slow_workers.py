@@ -1,0 +1,82 @@
+"""Find the workers that have become slow, and those that must be measured again (docs/operate.md, "Suspended workers").
+
+A heartbeat's `Pace` has the time of the worker's decode steps, and its slowdown against its own earlier steps at that
+load. A worker is slow if it fails both comparisons, because each alone has innocent causes:
+
+    case                                         against itself   against its peers
+    a smaller GPU, or a larger batch             as before        slower
+    workers on one busy host, or busy servers    slower           alike
+    a sick worker                                slower           slower
+
+Peers are the other workers of its base model. Only their steps since it slowed down count.
+
+An idle worker takes no steps, and it stays idle if its last ones were slow. The router therefore asks it to run a test
+prompt, which replaces its pace and its costs.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from statistics import median_high, median_low
+
+from segue.protocol.messages import TEST_PROMPT_TOKENS
+from segue_router.routing.fleet import Fleet, WorkerView
+from segue_router.routing.score import DEVICE_TOLERANCE
+
+SLOW_FACTOR = 4.0
+RECOVERED_FACTOR = 2.0
+"""A slow worker has recovered below this. Its streams would otherwise move again and again at a slowdown near 4."""
+
+
+def check_paces(fleet: Fleet, now_ms: float) -> list[str]:
+    """Tell the fleet's suspensions which workers are slow, and return the idle workers to measure again."""
+    by_model: defaultdict[Sequence[str], list[WorkerView]] = defaultdict(list)
+    for view in fleet.views().values():
+        if not view.draining and not view.unresponsive:
+            by_model[view.heartbeat.models[:1]].append(view)
+
+    to_measure = []
+    for views in by_model.values():
+        peers = [view for view in views if view.worker not in fleet.suspensions.slow]
+        for view in views:
+            if view.pace.slowdown <= SLOW_FACTOR:
+                view.slowed_at_ms = None
+            elif view.slowed_at_ms is None:
+                view.slowed_at_ms = now_ms
+            fleet.suspensions.set_slow(view.worker, _is_slow(view, peers, fleet))
+        to_measure += _in_doubt(views, fleet)
+    return [view.worker for view in to_measure if not view.batch_size]
+
+
+def _is_slow(view: WorkerView, peers: Sequence[WorkerView], fleet: Fleet) -> bool:
+    if view.worker in fleet.suspensions.slow:
+        # What has slowed all workers since, such as other clients of their servers, must not keep this one out.
+        common_slowdown = median_low([peer.pace.slowdown for peer in peers] or [1.0])
+        return view.pace.slowdown >= RECOVERED_FACTOR * common_slowdown
+
+    if view.slowed_at_ms is None:
+        return False
+    others_ms = [peer.pace.step_ms for peer in peers if peer is not view and peer.timed_at_ms >= view.slowed_at_ms]
+    return bool(others_ms) and view.pace.step_ms > SLOW_FACTOR * median_high(others_ms)
+
+
+def _in_doubt(views: Sequence[WorkerView], fleet: Fleet) -> list[WorkerView]:
+    """Return the workers of one model that look slow, and those whose pace is needed to judge another."""
+    undecided = [view for view in views if view.worker not in fleet.suspensions.slow]
+    needed_since_ms = max((view.slowed_at_ms for view in undecided if view.slowed_at_ms is not None), default=-math.inf)
+    max_step_ms = (1 + DEVICE_TOLERANCE) * median_low(view.costs.decode_step_ms(1) for view in views)
+    max_prefill_rate = (1 + DEVICE_TOLERANCE) * median_low(map(_prefill_rate, views))
+    return [
+        view
+        for view in views
+        if view.pace.slowdown >= RECOVERED_FACTOR
+        or view.costs.decode_step_ms(1) > max_step_ms
+        or _prefill_rate(view) > max_prefill_rate
+        or view.timed_at_ms < needed_since_ms
+    ]
+
+
+def _prefill_rate(view: WorkerView) -> float:
+    return view.costs.prefill_ms_per_token(TEST_PROMPT_TOKENS)
