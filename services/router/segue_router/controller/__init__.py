@@ -19,6 +19,7 @@ The machine leaves each of these policies to a module of its own:
     backlog           Which new requests are shed under overload.
     handovers         When a stream moves off a worker that is leaving.
     quarantine        Which prompts may crash workers.
+    nan_prefixes      Which cached prefixes must be computed afresh.
 
 Workers are ranked in `segue_router.routing`. Nothing here does I/O or reads a clock, so the router and the simulator
 (tests/simulator) run the same code.

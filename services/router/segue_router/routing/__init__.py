@@ -21,7 +21,7 @@ The pipeline reads a `fleet.Fleet`, the router's view of its workers, which cont
 - `prefix_index`: the prefixes on their devices.
 - `tier_index`: the chunks in their RAM and on their SSDs.
 - `calibration`: their measured speed.
-- `suspension`: the workers that fail too many requests to get more.
+- `suspension`: the workers that get no requests, because they fail too many, or because `slow_workers` finds them slow.
 
 The fleet is updated by `discovery`, from heartbeats, and by `feedback`, from the router's own offers. `fact_cache`
 caches catalog lookups, and `config` lists the parameters.

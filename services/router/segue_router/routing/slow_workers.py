@@ -1,4 +1,4 @@
-"""Find the workers that have become slow, and those that must be measured again (docs/operate.md, "Suspended workers").
+"""Find the workers that have become slow, and those that must be measured again (docs/operate.md, "Slow workers").
 
 A heartbeat's `Pace` has the time of the worker's decode steps, and its slowdown against its own earlier steps at that
 load. A worker is slow if it fails both comparisons, because each alone has innocent causes:

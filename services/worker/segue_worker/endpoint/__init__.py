@@ -5,5 +5,6 @@ Requests arrive on a router's tunnel (`attach`) or as direct gRPC calls (`servic
 `errors` defines the gRPC errors.
 
 `observer` collects the worker's state and `heartbeats` sends it to routers. `registration` keeps the worker listed in
-the catalog at its `address`, and `drain` takes it out of service. `watchdog` detects a hung engine or stream.
+the catalog at its `address`, and `drain` takes it out of service. `watchdog` detects a hung engine or stream,
+and `pace` times the engine's steps.
 """

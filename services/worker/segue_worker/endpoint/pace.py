@@ -1,6 +1,6 @@
 """Measure the time of the engine's decode steps, and compare it with earlier steps at the same load. No I/O.
 
-Routers use the result to suspend a worker that has become slow (docs/operate.md, "Suspended workers"). It comes from
+Routers use the result to suspend a worker that has become slow (docs/operate.md, "Slow workers"). It comes from
 the engine's events alone, so this works with every engine.
 
 A step's time is the gap between two events of the oldest stream. It does not count if any prefill ran meanwhile.
