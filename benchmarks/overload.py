@@ -11,7 +11,7 @@ their default settings. Every request streams an answer of the same length to a 
 Throughput is measured after a warm-up. Answers end in waves, so a completed request counts with the fraction of its
 tokens that arrived in the measured time. Every request is awaited, and none is retried.
 
-The requests pass through a real ingress. The run fails if a tunnel between it and a router closes.
+The requests pass through a real ingress. The run fails if one of its tunnels closes, or if a worker is suspended.
 """
 
 from __future__ import annotations
@@ -190,6 +190,12 @@ async def run(rounds: int, seconds: float) -> dict[str, object]:
     rng = random.Random(0)
     statuses = Counter[str]()
     rows = []
+    suspensions = []
+
+    def record_suspension(process: str, line: str) -> None:
+        if "worker suspended" in line:
+            suspensions.append(f"{process}: {line}")
+
     with tempfile.TemporaryDirectory(prefix="segue-bench-") as state:
         keys_file = Path(state) / "keys.json"
         keys_file.write_text(json.dumps({"keys": {key: tenant for tenant, key in KEYS.items()}}))
@@ -204,7 +210,7 @@ async def run(rounds: int, seconds: float) -> dict[str, object]:
         )
         limits = httpx2.Limits(max_connections=None, max_keepalive_connections=0)
         async with (
-            run_cluster(spec) as cluster,
+            run_cluster(spec, record_suspension) as cluster,
             httpx2.AsyncClient(base_url=cluster.base_url, limits=limits, timeout=120) as http,
         ):
             clients = Clients(http)
@@ -214,6 +220,8 @@ async def run(rounds: int, seconds: float) -> dict[str, object]:
             dropped_tunnels = await count_dropped_tunnels(http, cluster)
     if dropped_tunnels:
         raise RuntimeError(f"{dropped_tunnels:g} tunnels between the ingress and its busy routers were dropped")
+    if suspensions:
+        raise RuntimeError(f"healthy workers were suspended: {suspensions}")
     names = dict.fromkeys(name for row in rows for name in row)
     return {
         "nominal_per_s": NOMINAL_PER_S,

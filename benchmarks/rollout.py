@@ -22,7 +22,8 @@ The last three have a grace period of 300 s, or of 25 s with the suffix `-25s`.
 Users send requests for 50 s from the start of the fault (120 s on three workers), or until its end if that is later.
 All answers then finish. An answer's stall is its longest gap between two tokens, and the stalled time is the sum of all
 answers' gaps above 0.2 s. An interruption is a gap in which the answer moved or was preempted. Users retry after a 429,
-and that wait counts towards the TTFT and the answer's time. Any other error, or a wrong token, fails the benchmark.
+and that wait counts towards the TTFT and the answer's time. Any other error, a wrong token or a suspended worker
+fails the benchmark.
 
 A second table compares the cases on three workers. "With a copy" is the share of the eligible running tokens that have
 a standby copy. Many more copied bytes than new KV cache would mean that copies are made again and again. A third table

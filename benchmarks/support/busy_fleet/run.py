@@ -79,7 +79,7 @@ class Run:
         captured_before_gb = cluster.captured_gb()
         copied_before_gb = cluster.copied_gb()
         samples: list[_StandbySample] = []
-        sampling = asyncio.create_task(self._sample_standby_tokens(samples))
+        sampling = asyncio.create_task(self._watch(samples))
         sampling.add_done_callback(raise_failure)
         await asyncio.sleep(0)  # The first sample precedes the fault.
         start_s = time.monotonic()
@@ -111,8 +111,13 @@ class Run:
             figures |= {f"crash_{number}_{name}": value for name, value in crash_figures.items()}
         return figures
 
-    async def _sample_standby_tokens(self, samples: list[_StandbySample]) -> None:
+    async def _watch(self, samples: list[_StandbySample]) -> None:
+        """Sample the standby copies, and fail if a worker is suspended, since no fault makes one sick."""
         while True:
+            for router in self._cluster.routers:
+                suspended = router.monitor.fleet.suspensions.suspended
+                if suspended:
+                    raise RuntimeError(f"healthy workers are suspended: {suspended}")
             samples.append(_StandbySample(time.monotonic(), *self._cluster.standby_tokens()))
             await asyncio.sleep(_SAMPLE_INTERVAL_S)
 
