@@ -11,6 +11,7 @@ Frozen (stored caches depend on it):
   dtype, number of dimensions, each dimension, and the raw BLAKE3 hash of its little-endian bytes. The number of
   dimensions makes the flat sequence of fields unambiguous.
 - a and l are canonical JSON, and v is `NumericVariant.text`.
+- With a cache version n above 0, the fingerprint is H("cache version", the raw hash above, n).
 """
 
 import re
@@ -112,3 +113,13 @@ def fingerprint(weights_id: str, arch: Mapping[str, JsonValue], layout: Layout, 
         "layout", layout.json,
         "variant", variant.text,
     ).hex()  # fmt: skip
+
+
+def with_cache_version(base_fingerprint: str, cache_version: int) -> str:
+    """Return the fingerprint of a worker with this `cache_version` setting, given the result of `fingerprint`.
+
+    Every tier stores KV cache under the fingerprint, so a new version starts with an empty cache.
+    """
+    if cache_version == 0:
+        return base_fingerprint
+    return derive("cache version", to_raw(base_fingerprint, "fingerprint"), cache_version).hex()

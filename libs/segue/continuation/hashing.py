@@ -26,7 +26,7 @@ CONTEXT_PREFIX = "segue v1 "
 HASH_BYTES = 32
 MAX_TOKEN_ID = 2**31 - 1  # Ids are stored as int32 and hashed as u32, which agree up to this value.
 
-Domain = Literal["weights", "fingerprint", "root", "chunk", "owner", "image", "cache salt"]
+Domain = Literal["weights", "fingerprint", "root", "chunk", "owner", "image", "cache salt", "cache version"]
 Field = str | int | bytes | memoryview
 Tokens = Sequence[int] | npt.NDArray[np.integer]
 

@@ -136,6 +136,13 @@ class WorkerSettings(ServiceSettings):
     max_context: Annotated[int, MODEL] = Field(
         0, ge=0, description="Maximum tokens of prompt plus output; 0: the model's own limit"
     )
+    cache_version: Annotated[int, MODEL] = Field(
+        0,
+        ge=0,
+        le=2**31 - 1,
+        description="Workers use no KV cache that was computed under another value; "
+        "raise it to start the model's cache anew after a faulty worker has stored wrong values",
+    )
     engine_timeout_s: Annotated[float | None, MODEL] = Field(
         None,
         ge=1,

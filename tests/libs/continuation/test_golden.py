@@ -112,6 +112,14 @@ def test_every_domain_hashes_as_the_reference(domain):
     assert hashing.derive(domain, *fields) == reference.derive(domain, *raw)
 
 
+def test_only_a_cache_version_above_0_changes_the_fingerprint():
+    base = IDS["fingerprint"]
+    assert fingerprint.with_cache_version(base, 0) == base
+    for version in (1, 2):
+        expected = reference.derive("cache version", bytes.fromhex(base), version.to_bytes(8, "little"))
+        assert fingerprint.with_cache_version(base, version) == expected.hex()
+
+
 def test_a_cache_salt_changes_only_the_hashes_of_the_requests_that_have_it():
     plain = GenerationRequest("r", "m", [1], output_start=1, max_new_tokens=1, tenant_salt=IDS["salt"])
     assert chain.root(IDS["fingerprint"], plain.prefix_salt, NATIVE_CHUNKING) == IDS["root"]

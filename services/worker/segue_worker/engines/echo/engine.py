@@ -80,7 +80,7 @@ class EchoEngine(PagedEngine):
     def __init__(self, settings: WorkerSettings, num_pages: int | None = None, layout: Layout = LAYOUT) -> None:
         name = settings.served_model_name or "echo"
         max_context = settings.max_context or _DEFAULT_CONTEXT
-        model = echo_model(name, max_context, _VOCAB_SIZE, layout)
+        model = echo_model(name, max_context, _VOCAB_SIZE, layout, settings.cache_version)
         folder = Path(settings.model).expanduser()  # Only its tokenizer and chat template are used.
         info = EngineInfo(
             model=model,

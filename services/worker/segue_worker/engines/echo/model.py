@@ -8,7 +8,7 @@ from itertools import count
 import numpy as np
 
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.continuation.fingerprint import NumericVariant, fingerprint
+from segue.continuation.fingerprint import NumericVariant, fingerprint, with_cache_version
 from segue.continuation.hashing import derive
 from segue.continuation.layout import LayerSpec, Layout
 from segue.protocol.catalog_facts import Model
@@ -26,14 +26,14 @@ LAYOUT = Layout.from_layers(
 """One full-attention layer and one sliding-window layer, so that both kinds of paging are exercised."""
 
 
-def echo_model(name: str, max_context: int, vocab_size: int, layout: Layout = LAYOUT) -> Model:
-    """Describe an echo model for the catalog. Its fingerprint depends only on the name, vocabulary size and layout."""
+def echo_model(name: str, max_context: int, vocab_size: int, layout: Layout = LAYOUT, cache_version: int = 0) -> Model:
+    """Describe an echo model for the catalog. Its fingerprint depends on all arguments but `max_context`."""
     weights_hash = derive("weights", "echo", name, vocab_size).hex()
     variant = NumericVariant(
         device="cpu", dtype="float32", quant="none", attention="echo", head_product="none", revision=1
     )
     return Model(
-        fingerprint=fingerprint(weights_hash, {"family": "echo"}, layout, variant),
+        fingerprint=with_cache_version(fingerprint(weights_hash, {"family": "echo"}, layout, variant), cache_version),
         groups=catalog_groups(layout),
         chunk_tokens=CHUNK_TOKENS,
         weights_hash=weights_hash,

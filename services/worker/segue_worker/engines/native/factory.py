@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 
 from segue.continuation.chunking import CHUNK_TOKENS
+from segue.continuation.fingerprint import with_cache_version
 from segue.models.errors import ModelError
 from segue.protocol.catalog_facts import Model
 from segue.service import machine
@@ -83,7 +84,7 @@ def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedMod
             kv_cache_bytes=kv.bytes,
         )
         info = EngineInfo(
-            model=_catalog_model(model, folder, context),
+            model=_catalog_model(model, folder, context, settings.cache_version),
             served_model_name=name,
             layout=kv.layout,
             page_size=settings.page_size,
@@ -138,10 +139,10 @@ def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVCache) -> i
     return min(settings.max_context or model_limit, model_limit, capacity_tokens)
 
 
-def _catalog_model(model: LoadedModel, folder: Path, max_context: int) -> Model:
+def _catalog_model(model: LoadedModel, folder: Path, max_context: int, cache_version: int) -> Model:
     identity = model.identity
     return Model(
-        fingerprint=identity.fingerprint,
+        fingerprint=with_cache_version(identity.fingerprint, cache_version),
         groups=catalog_groups(identity.layout),
         chunk_tokens=CHUNK_TOKENS,
         weights_hash=weights_hash(identity.weights, folder),

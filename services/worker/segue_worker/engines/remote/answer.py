@@ -62,6 +62,7 @@ class Server:
         grammar_tokenizer: The model's tokenizer, or None if llguidance cannot use it.
         grammar_threads: The threads that compile grammars and compute masks.
         escape_tokens: The tokens of the rule for a forbidden escape.
+        cache_version: The worker's setting. It goes into every cache salt, because the server's cache outlives workers.
     """
 
     client: Client
@@ -71,6 +72,7 @@ class Server:
     grammar_tokenizer: LLTokenizer | None
     grammar_threads: ThreadPoolExecutor
     escape_tokens: EscapeTokens
+    cache_version: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,6 +296,8 @@ class Answer:
         body = request_body(replace(remainder, sampling=sampling), self._server.vocab, seeded=seeded)
         body["model"] = self._model.name
         body["cache_salt"] += self._salt_suffix
+        if self._server.cache_version:
+            body["cache_salt"] += f"-v{self._server.cache_version}"
 
         # If a check can end the request at any token, the later tokens of the same event would be wasted work.
         is_resumed_grammar = self._grammar is not None and remainder.resumed

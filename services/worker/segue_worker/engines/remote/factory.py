@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from tokenizers import Tokenizer
 
-from segue.continuation.fingerprint import NumericVariant, fingerprint
+from segue.continuation.fingerprint import NumericVariant, fingerprint, with_cache_version
 from segue.continuation.hashing import derive
 from segue.continuation.layout import Layout, OpaqueGroup
 from segue.models.errors import ModelError, ModelFilesError
@@ -115,6 +115,7 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
         grammar_tokenizer=grammar_tokenizer,
         grammar_threads=grammar_threads,
         escape_tokens=await asyncio.to_thread(EscapeTokens.of, grammar_tokenizer, files.vocab),
+        cache_version=settings.cache_version,
     )
     return RemoteEngine(info, server, settings.effective_engine_timeout_s)
 
@@ -169,8 +170,9 @@ def _describe_model(settings: WorkerSettings, model: ServedModel, files: _ModelF
     """
     adapter_weights = (model.name, model.adapter_path) if model.adapter_path else ()
     weights_hash = derive("weights", "remote", settings.model_name, files.config_json, *adapter_weights).hex()
+    base_fingerprint = fingerprint(weights_hash, {"vocab_size": files.vocab}, LAYOUT, variant)
     return Model(
-        fingerprint=fingerprint(weights_hash, {"vocab_size": files.vocab}, LAYOUT, variant),
+        fingerprint=with_cache_version(base_fingerprint, settings.cache_version),
         groups=catalog_groups(LAYOUT),
         chunk_tokens=LAYOUT.chunking.chunk_tokens,
         weights_hash=weights_hash,

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from segue.continuation.fingerprint import with_cache_version
 from segue.image_rules import TextOnly
 from segue.models.errors import ModelError
 from segue.nvidia import has_nvidia_driver
@@ -220,7 +221,7 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, wei
     identity = identify(folder, ready.model, weights)
     layout = ready.model.layout
     model = Model(
-        fingerprint=identity.fingerprint,
+        fingerprint=with_cache_version(identity.fingerprint, settings.cache_version),
         groups=catalog_groups(layout),
         chunk_tokens=layout.chunking.chunk_tokens,
         weights_hash=weights_hash(identity.weights, folder, ready.overrides),

@@ -143,6 +143,19 @@ def test_the_weights_hash_covers_the_tensors_the_config_and_its_overrides_but_no
     assert len({model.weights_hash for model in models}) == len(models)
 
 
+def test_the_cache_version_changes_only_the_fingerprint(tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text("{}")
+    variant = NumericVariant(
+        device="cpu", dtype="float32", quant="none", attention="vllm", head_product="float32", revision=2
+    )
+    ready = make_ready()
+    ready = replace(ready, model=replace(ready.model, variant=variant))
+    old = _describe(WorkerSettings(), tmp_path, ready, "ab" * 32).model
+    new = _describe(WorkerSettings(cache_version=1), tmp_path, ready, "ab" * 32).model
+    assert new.fingerprint != old.fingerprint
+    assert replace(new, fingerprint=old.fingerprint) == old
+
+
 def test_vllm_may_have_as_many_lanes_as_it_would_choose_on_a_large_gpu() -> None:
     assert vllm_arguments(WorkerSettings(engine="vllm", lanes=1_024)) == ("--max-num-seqs", "1024")
 
