@@ -79,6 +79,11 @@ class WorkerNode:
         return 1 - (pages.free + pages.evictable) / pages.total
 
 
+async def _start_without_purges(worker: Worker, service: Service, client: object, storage: Storage) -> None:
+    """Stand in for the worker's cleaner. Standby copies need all workers to have the same cleanup version."""
+    storage.cleanup_version = lambda owner: ""
+
+
 class Cluster:
     """The routers and workers of one model. It patches Segue's modules, so a Python process can have only one.
 
@@ -114,7 +119,7 @@ class Cluster:
             "segue_worker.kv_transfer.storage.PeerListener": lambda _, chunks, *args: Mock(chunks=chunks, port=_PORT),
             "segue_worker.kv_transfer.tiers.object_store.S3Client": self._open_s3_client,
             "segue_worker.kv_transfer.tiers.peer.connections.PeerConnections.send": self._send_to_peer,
-            "segue_worker.server._start_cleaner": AsyncMock(),
+            "segue_worker.server._start_cleaner": _start_without_purges,
             "segue_worker.server.check_advertised_address": AsyncMock(),
             "segue_worker.server.open_catalog_channel": open_catalog_channel,
         }

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16segue/v1/standby.proto\x12\x08segue.v1\"\xc4\x01\n\x0eStandbyRequest\x12\x14\n\x0c\x63onversation\x18\x01 \x01(\t\x12\x0f\n\x07primary\x18\x02 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x03 \x01(\t\x12\r\n\x05owner\x18\x04 \x01(\t\x12\x0c\n\x04root\x18\x05 \x01(\t\x12\x0e\n\x06tokens\x18\x06 \x01(\x0c\x12\x15\n\rstored_chunks\x18\x07 \x01(\r\x12\x19\n\x11window_boundaries\x18\x08 \x03(\r\x12\x17\n\x0f\x63leanup_version\x18\t \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16segue/v1/standby.proto\x12\x08segue.v1\"\xd6\x01\n\x0eStandbyRequest\x12\x14\n\x0c\x63onversation\x18\x01 \x01(\t\x12\x0f\n\x07primary\x18\x02 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x03 \x01(\t\x12\r\n\x05owner\x18\x04 \x01(\t\x12\x0c\n\x04root\x18\x05 \x01(\t\x12\x0e\n\x06tokens\x18\x06 \x01(\x0c\x12\x15\n\rstored_chunks\x18\x07 \x01(\r\x12\x19\n\x11window_boundaries\x18\x08 \x03(\r\x12\x17\n\x0f\x63leanup_version\x18\t \x01(\t\x12\x10\n\x08\x66inished\x18\n \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,5 +32,5 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'segue.v1.standby_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_STANDBYREQUEST']._serialized_start=37
-  _globals['_STANDBYREQUEST']._serialized_end=233
+  _globals['_STANDBYREQUEST']._serialized_end=251
 # @@protoc_insertion_point(module_scope)

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class StandbyRequest(_message.Message):
-    __slots__ = ("conversation", "primary", "fingerprint", "owner", "root", "tokens", "stored_chunks", "window_boundaries", "cleanup_version")
+    __slots__ = ("conversation", "primary", "fingerprint", "owner", "root", "tokens", "stored_chunks", "window_boundaries", "cleanup_version", "finished")
     CONVERSATION_FIELD_NUMBER: _ClassVar[int]
     PRIMARY_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
@@ -17,6 +17,7 @@ class StandbyRequest(_message.Message):
     STORED_CHUNKS_FIELD_NUMBER: _ClassVar[int]
     WINDOW_BOUNDARIES_FIELD_NUMBER: _ClassVar[int]
     CLEANUP_VERSION_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
     conversation: str
     primary: str
     fingerprint: str
@@ -26,4 +27,5 @@ class StandbyRequest(_message.Message):
     stored_chunks: int
     window_boundaries: _containers.RepeatedScalarFieldContainer[int]
     cleanup_version: str
-    def __init__(self, conversation: _Optional[str] = ..., primary: _Optional[str] = ..., fingerprint: _Optional[str] = ..., owner: _Optional[str] = ..., root: _Optional[str] = ..., tokens: _Optional[bytes] = ..., stored_chunks: _Optional[int] = ..., window_boundaries: _Optional[_Iterable[int]] = ..., cleanup_version: _Optional[str] = ...) -> None: ...
+    finished: bool
+    def __init__(self, conversation: _Optional[str] = ..., primary: _Optional[str] = ..., fingerprint: _Optional[str] = ..., owner: _Optional[str] = ..., root: _Optional[str] = ..., tokens: _Optional[bytes] = ..., stored_chunks: _Optional[int] = ..., window_boundaries: _Optional[_Iterable[int]] = ..., cleanup_version: _Optional[str] = ..., finished: _Optional[bool] = ...) -> None: ...

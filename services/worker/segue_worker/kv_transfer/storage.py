@@ -57,7 +57,8 @@ class Storage:
         restorer: Loads stored chunks into the engine.
         standby: Asks other workers for standby copies.
         standby_copies: Keeps the copies that other workers ask for.
-        cleanup_version: Tells both of these which purges this worker has applied. The `CacheCleaner` supplies it.
+        cleanup_version: Tells both of these which purges this worker has applied. Until the `CacheCleaner` supplies
+            it, no copy is asked for or accepted.
         eraser: Deletes purged and expired chunks.
         peer_server: Sends cached objects to other workers.
     """
@@ -93,7 +94,7 @@ class Storage:
             counts=counts.checkpoint,
         )
         self.restorer = ChunkRestorer(engine, layout, tiers, self._reads, self._costs, on_restored=self._on_restored)
-        self.cleanup_version: CleanupVersion = lambda owner: ""  # Replaced later, so the lambdas below look it up.
+        self.cleanup_version: CleanupVersion = lambda owner: None  # Replaced later, so the lambdas below look it up.
         self.standby_copies = StandbyCopies(
             settings, layout, fingerprint, tiers, self._reads, catalog, lambda owner: self.cleanup_version(owner)
         )

@@ -26,7 +26,10 @@ from segue_worker.kv_transfer.standby.chunks import Chunks, IsPresent
 from segue_worker.kv_transfer.tiers.peer.directory import ListedPeer
 
 BETWEEN_TURNS_S = 60.0
-"""A conversation stays active for this long after a turn. An agent typically runs its tools for about 10 s."""
+"""A conversation's copy is renewed for this long after a turn."""
+FINISHED_AFTER_S = 15.0
+"""A conversation counts as finished this long after a turn. Its copy then yields to others, and is not made again.
+An agent typically runs its tools for about 10 s. If its copy yielded meanwhile, each turn would copy all of it anew."""
 RENEW_S = 5.0
 """The longest time between two requests for a conversation's copy."""
 UNANSWERED_S = 5.0
@@ -45,6 +48,7 @@ class CopySpec:
     chunks: int = 0
     stored_chunks: int = 0
     window_boundaries: tuple[int, ...] = ()
+    finished: bool = False
 
 
 @dataclass(eq=False, slots=True)
@@ -212,7 +216,7 @@ class Conversations:
         due = []
         for conversation in self._eligible():
             self._hash_output(conversation)
-            conversation.spec = self._spec(conversation, is_stored)
+            conversation.spec = self._spec(conversation, is_stored, now)
 
             standby = conversation.standby
             since = conversation.unanswered_since
@@ -226,7 +230,7 @@ class Conversations:
             if now < conversation.ask_at or not conversation.spec.stored_chunks:
                 continue
 
-            if conversation.standby is None:
+            if conversation.standby is None and not conversation.spec.finished:
                 conversation.standby = self._choose_standby(conversation, on_other_nodes or peers, loads, now)
                 loads[conversation.standby] += conversation.length
             if conversation.standby is not None:
@@ -261,7 +265,7 @@ class Conversations:
             parent = hashes[-1] if hashes else conversation.root
             hashes += chunk_hashes(parent, conversation.tokens()[start:end], self._layout.chunking)
 
-    def _spec(self, conversation: Conversation, is_stored: IsPresent) -> CopySpec:
+    def _spec(self, conversation: Conversation, is_stored: IsPresent, now: float) -> CopySpec:
         chunks = Chunks(self._layout, self._fingerprint, conversation.owner, conversation.hashes)
         # Chunks are captured in order, so the last stored one tells how far the engine has come.
         stored_chunks = len(chunks.hashes)
@@ -275,4 +279,6 @@ class Conversations:
             # A boundary stays when this worker evicts its windows, because S3 probably has them.
             known = [boundary for boundary in conversation.spec.window_boundaries if boundary <= limit]
             boundaries.append(max([chunks.last_window_boundary(limit, is_stored), *known]))
-        return CopySpec(len(chunks.hashes), stored_chunks, tuple(boundaries))
+
+        finished = conversation.ended_at is not None and now >= conversation.ended_at + FINISHED_AFTER_S
+        return CopySpec(len(chunks.hashes), stored_chunks, tuple(boundaries), finished)

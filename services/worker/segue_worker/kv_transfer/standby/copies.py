@@ -1,7 +1,7 @@
 """The standby's end of standby copies: it accepts requests, reads the missing objects, and pins them in RAM.
 
-A copy is accepted or refused as a whole, and never displaces another. When RAM is short, some conversations therefore
-keep their copies and the others go without, instead of all taking turns.
+A copy is accepted or refused as a whole, and displaces only those of finished conversations. When RAM is short, some
+conversations therefore keep their copies and the others go without, instead of all taking turns.
 
 Each request starts one pass over the objects that are missing. There are no other retries, so the reads end when their
 primary does. An object comes from the primary, or from S3 if the primary has it only on its device. Only one reader
@@ -178,7 +178,7 @@ class StandbyCopies:
         restorable_chunks = copy.chunks.restorable(self._tiers.local.in_ram)
         objects = copy.chunks.objects(len(copy.chunks.hashes), [*request.window_boundaries, restorable_chunks])
         earlier = self._copies.get(request.conversation)
-        if not self._has_space(objects.keys(), earlier):
+        if not self._make_space(objects.keys(), earlier, may_displace=not request.finished):
             if earlier is not None:
                 self._drop(earlier)
             raise TierFullError("this worker keeps no further standby copies", remedy="ask another worker")
@@ -198,15 +198,32 @@ class StandbyCopies:
         self._has_unread.set()
         return restorable_chunks
 
-    def _has_space(self, objects: Collection[ObjectId], earlier: _Copy | None) -> bool:
-        """Return whether a new copy, or one that replaces `earlier`, may have these objects."""
+    def _make_space(self, objects: Collection[ObjectId], earlier: _Copy | None, *, may_displace: bool) -> bool:
+        """Drop as many finished conversations' copies as these objects need. If all are too few, drop none and fail."""
+        if self._has_space(objects, earlier):
+            return True
+        finished = [copy for copy in self._copies.values() if copy.request.finished and copy is not earlier]
+        if not may_displace or not self._has_space(objects, earlier, without=finished):
+            return False
+        for copy in finished:
+            self._drop(copy)
+            if self._has_space(objects, earlier):
+                break
+        return True
+
+    def _has_space(self, objects: Collection[ObjectId], earlier: _Copy | None, without: Collection[_Copy] = ()) -> bool:
+        """Return whether a new copy, or one that replaces `earlier`, may have these objects once `without` are gone."""
         if not self._accepts_copies:
             return False
-        used_bytes = self._used_bytes + self._size(each for each in objects if each not in self._users)
-        if earlier is None:
-            return len(self._copies) < _MAX_COPIES and used_bytes <= _MAX_RAM_SHARE_FOR_NEW_COPY * self._ram_bytes
-        used_bytes -= self._size(each for each in earlier.objects if each not in objects and self._users[each] == 1)
-        return used_bytes <= _MAX_RAM_SHARE * self._ram_bytes
+        leaving = without if earlier is None else [earlier, *without]
+        leaving_users = Counter(each for copy in leaving for each in copy.objects if each not in objects)
+        freed_bytes = self._size(each for each, users in leaving_users.items() if users == self._users[each])
+        added_bytes = self._size(each for each in objects if each not in self._users)
+        used_bytes = self._used_bytes + added_bytes - freed_bytes
+        if earlier is not None:
+            return used_bytes <= _MAX_RAM_SHARE * self._ram_bytes
+        remaining_copies = len(self._copies) - len(without)
+        return remaining_copies < _MAX_COPIES and used_bytes <= _MAX_RAM_SHARE_FOR_NEW_COPY * self._ram_bytes
 
     def _size(self, objects: Iterable[ObjectId]) -> int:
         return sum(self._object_bytes[group] for _, _, _, group in objects)

@@ -144,6 +144,7 @@ class Primary:
             stored_chunks=spec.stored_chunks,
             window_boundaries=spec.window_boundaries,
             cleanup_version=cleanup_version,
+            finished=spec.finished,
         )
         send = partial(self._tiers.peers.client.request_copy, standby.source, request.SerializeToString(), _TIMEOUT_S)
         copied_chunks = await asyncio.get_running_loop().run_in_executor(self._executor, send)

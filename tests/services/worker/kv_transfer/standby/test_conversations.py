@@ -15,6 +15,7 @@ from segue_worker.kv_transfer.base import StandbyTokens
 from segue_worker.kv_transfer.standby.conversations import (
     AVOID_S,
     BETWEEN_TURNS_S,
+    FINISHED_AFTER_S,
     RENEW_S,
     UNANSWERED_S,
     Conversation,
@@ -90,6 +91,29 @@ def test_a_complete_copy_is_only_renewed_until_its_conversation_has_been_idle_to
     assert len(primary.accept_all(after_s=1)) == 1
     assert len(primary.accept_all(after_s=BETWEEN_TURNS_S - RENEW_S - 1)) == 1
     assert primary.due(after_s=RENEW_S) == []
+
+
+def test_the_standby_is_told_at_once_when_a_conversation_finishes_and_when_it_returns():
+    primary = Primary()
+    assignment = primary.admit()
+    primary.accept_all()
+    primary.conversations.end_turn(assignment, primary.now)
+    assert [each.spec.finished for each in primary.accept_all(after_s=FINISHED_AFTER_S - 1)] == [False]
+    assert [each.spec.finished for each in primary.accept_all(after_s=1)] == [True]
+    primary.admit(PROMPT + random_tokens(10, seed=1))
+    assert [each.spec.finished for each in primary.due()] == [False]
+
+
+def test_a_finished_conversation_that_loses_its_copy_gets_another_only_with_its_next_turn():
+    primary = Primary()
+    assignment = primary.admit()
+    primary.accept_all()
+    primary.conversations.end_turn(assignment, primary.now)
+    (conversation,) = primary.due(after_s=FINISHED_AFTER_S)
+    conversation.leave_standby(primary.now)
+    assert primary.due(after_s=AVOID_S) == []
+    primary.admit(PROMPT + random_tokens(10, seed=1))
+    assert [each.id for each in primary.due()] == [conversation.id]
 
 
 def test_a_copy_that_makes_no_progress_is_asked_for_only_at_renewals():

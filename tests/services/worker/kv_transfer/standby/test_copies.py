@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from itertools import count
 from unittest.mock import patch
@@ -23,7 +23,13 @@ from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
 from segue_worker.kv_transfer.settings import max_chunk_bytes
 from segue_worker.kv_transfer.standby import conversations, copies, primary
 from segue_worker.kv_transfer.standby.chunks import Chunks
-from segue_worker.kv_transfer.tiers.errors import ServerFailedError, StaleEpochError, TierFullError, UnreachableError
+from segue_worker.kv_transfer.tiers.errors import (
+    BusyPeerError,
+    ServerFailedError,
+    StaleEpochError,
+    TierFullError,
+    UnreachableError,
+)
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, WINDOWED, Model, llama_layout, random_tokens
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT_S, StorageWorker, until_equal
@@ -38,18 +44,21 @@ ATTEMPTS = (AssignmentId(f"request-{number}", 1) for number in count())
 
 @pytest.fixture
 def start(start_worker, monkeypatch):
-    """Start workers that ask for their copies often. By default, no lease ends and no standby is given up."""
+    """Start workers that ask for their copies often. By default, no timer ends a copy or gives a standby up."""
     monkeypatch.setattr(primary, "_ROUND_S", 0.01)
     monkeypatch.setattr(primary, "_TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr(conversations, "RENEW_S", 0.01)
     monkeypatch.setattr(conversations, "AVOID_S", 0.05)
     monkeypatch.setattr(conversations, "UNANSWERED_S", math.inf)
     monkeypatch.setattr(conversations, "BETWEEN_TURNS_S", math.inf)
+    monkeypatch.setattr(conversations, "FINISHED_AFTER_S", math.inf)
     monkeypatch.setattr(copies, "LEASE_S", 3_600)
 
-    async def start(name: str, **options) -> StorageWorker:
+    async def start(name: str, *, knows_purges: bool = True, **options) -> StorageWorker:
         defaults = {"ram_bytes": RAM_BYTES, "ssd_bytes": 0, "standby_min_tokens": 512}
         worker = await start_worker(name, **defaults | options)
+        if knows_purges:
+            worker.storage.cleanup_version = lambda owner: ""
         worker.storage.peer_server.epoch = await worker.register()
         return worker
 
@@ -82,6 +91,11 @@ def held(worker: StorageWorker, tokens: Sequence[int] = PROMPT, group: str = FUL
     """Return the indices of the chunks of which RAM has one layer group."""
     in_ram = {key.hash for key in worker.ram.objects() if key.group == group}
     return [index for index, chunk in enumerate(worker.model.ranges(tokens)) if chunk.hash in in_ram]
+
+
+def request_of(model: Model, **fields) -> bytes:
+    valid = {"fingerprint": model.fingerprint, "owner": model.owner, "root": "ab" * 32, "tokens": bytes(1_024)}
+    return StandbyRequest(**valid | fields).SerializeToString()
 
 
 def pinned(worker: StorageWorker) -> int:
@@ -238,6 +252,67 @@ async def test_when_ram_is_short_some_conversations_go_without_and_nothing_is_co
     assert (objects_read(standby), pinned(standby)) == (3 * CHUNKS, 2 * CHUNKS)
 
 
+async def until_finished(standby: StorageWorker, number: int) -> None:
+    """Wait until the standby knows that this many of its copies belong to finished conversations."""
+    kept = standby.storage.standby_copies._copies
+    await until(lambda: sum(copy.request.finished for copy in kept.values()) == number)
+
+
+@pytest.mark.parametrize("primary_of_answer", ["same", "other"])
+async def test_a_running_answer_displaces_the_copy_of_a_finished_conversation(start, monkeypatch, primary_of_answer):
+    dense = Model(DENSE)
+    source = await start("primary", model=dense)
+    standby = await start("standby", model=dense, ram_bytes=30 * CHUNK_BYTES)  # Two copies fit.
+    for seed in (1, 2):
+        source.storage.standby.note_released(admit(source, random_tokens(len(PROMPT), seed)))
+    await until(lambda: pinned(standby) == 2 * CHUNKS)
+    if primary_of_answer == "other":
+        other = await start("other", model=dense)
+        for worker in (source, other):
+            worker.storage.standby_copies.begin_drain()  # The two must not become each other's standbys.
+        source = other
+
+    # An agent's copy stays while it runs its tools.
+    assignment = admit(source)
+    answer = source.storage.standby._conversations._running[assignment]
+    await until(lambda: "standby" in [peer.worker for peer in answer.left_at])
+    assert objects_read(standby) == 2 * CHUNKS
+
+    monkeypatch.setattr(conversations, "FINISHED_AFTER_S", 0)
+    await until_copied(source)
+    await until_asked(standby, times=50)
+    await until_finished(standby, 1)
+    assert (objects_read(standby), pinned(standby)) == (3 * CHUNKS, 2 * CHUNKS)
+
+
+@pytest.mark.parametrize(
+    ("chunks", "finished", "kept"),
+    [
+        pytest.param(1, False, ["running", "finished 1", "finished 2", "new"], id="fits beside them"),
+        pytest.param(4, False, ["running", "finished 2", "new"], id="needs one"),
+        pytest.param(9, False, ["running", "new"], id="needs both"),
+        pytest.param(10, False, ["running", "finished 1", "finished 2"], id="both are too few"),
+        pytest.param(4, True, ["running", "finished 1", "finished 2"], id="is finished too"),
+    ],
+)
+async def test_copies_are_displaced_only_as_far_as_that_helps(start, chunks, finished, kept):
+    dense = Model(DENSE)
+    standby = await start("standby", model=dense, ram_bytes=30 * CHUNK_BYTES)  # New copies may fill 13 chunks.
+    seeds = count()
+
+    async def ask(conversation: str, chunks: int, finished: bool) -> None:
+        tokens = TokenIds(random_tokens(chunks * 256, next(seeds))).data
+        request = request_of(dense, conversation=conversation, tokens=tokens, finished=finished)
+        await asyncio.to_thread(standby.storage.standby_copies.handle, request)
+
+    await ask("running", 4, finished=False)
+    await ask("finished 1", 4, finished=True)
+    await ask("finished 2", 4, finished=True)
+    with nullcontext() if "new" in kept else pytest.raises(TierFullError):
+        await ask("new", chunks, finished)
+    assert list(standby.storage.standby_copies._copies) == kept
+
+
 async def test_a_shared_prefix_is_read_and_counted_once(start):
     dense = Model(DENSE)
     source = await start("primary", model=dense)
@@ -302,7 +377,6 @@ async def test_malformed_requests_are_refused(start):
     await until(lambda: source.peers.find("standby"))
     peer = source.peers.find("standby")
     model = source.model
-    valid = {"fingerprint": model.fingerprint, "owner": model.owner, "root": "ab" * 32, "tokens": bytes(1_024)}
 
     async def send(body: bytes) -> int:
         return await asyncio.to_thread(source.peers.client.request_copy, peer, body, TIMEOUT_S)
@@ -316,18 +390,24 @@ async def test_malformed_requests_are_refused(start):
         {"window_boundaries": [2]},
         {"window_boundaries": [1, 1, 1]},
     ]
-    for body in [b"\xff", *(StandbyRequest(**valid | fault).SerializeToString() for fault in faults)]:
+    for body in [b"\xff", *(request_of(model, **fault) for fault in faults)]:
         with pytest.raises(ServerFailedError):
             await send(body)
-    assert await send(StandbyRequest(**valid).SerializeToString()) == 0
+    assert await send(request_of(model)) == 0
     with pytest.raises(TierFullError):
-        await send(StandbyRequest(**valid | {"tokens": bytes(4 << 20)}).SerializeToString())
+        await send(request_of(model, tokens=bytes(4 << 20)))
     standby.storage.peer_server.epoch += 1
     with pytest.raises(StaleEpochError):
-        await send(StandbyRequest(**valid).SerializeToString())
+        await send(request_of(model))
 
 
 # --- Purges ---
+
+
+async def test_a_worker_that_does_not_know_the_purges_accepts_no_copy(start):
+    standby = await start("standby", knows_purges=False)
+    with pytest.raises(BusyPeerError, match="same purges"):
+        await asyncio.to_thread(standby.storage.standby_copies.handle, request_of(standby.model))
 
 
 @pytest.fixture
