@@ -8,6 +8,7 @@ from __future__ import annotations
 import socket
 import ssl
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from http import HTTPStatus
@@ -20,7 +21,7 @@ from segue.service.access import PEER_PORT_ROLES
 from segue.service.auth.interceptor import AccessDeniedError, AccessInterceptor
 from segue.service.auth.tls_files import TlsFiles
 from segue.service.errors import StartError
-from segue.service.logs import get_logger
+from segue.service.logs import RateLimitedLogger, get_logger
 from segue.service.settings import is_wildcard
 from segue.sockets import interrupt, try_each_address
 from segue_worker.kv_transfer.tiers.errors import AccessRefusedError, TierError, TierFullError
@@ -78,6 +79,9 @@ class PeerListener:
         self._silence_s = silence_s
         self._socket = _bind(listen)
         self.port: int = self._socket.getsockname()[1]
+        # Any host can cause TLS failures. Each of OpenSSL's reasons has its own limit, so that a port scanner does not
+        # hide a peer's expired certificate.
+        self._tls_failure_logs = defaultdict[str | None, RateLimitedLogger](lambda: RateLimitedLogger(log))
         self._closed = threading.Event()
         self._lock = threading.Lock()
         self._busy: set[socket.socket] = set()  # The connections that have an authorized request.
@@ -146,7 +150,9 @@ class PeerListener:
         except OSError as error:
             # A reader cancels by closing its connection, so only errors in TLS itself are worth a warning.
             if isinstance(error, ssl.SSLError) and error.errno == ssl.SSL_ERROR_SSL:
-                log.warning("TLS failed on the peer port", peer=address[0], error=error)
+                self._tls_failure_logs[error.reason].warning(
+                    "TLS failed on the peer port", peer=address[0], error=error
+                )
         except Exception as error:
             log.error("sending to a peer failed", peer=address[0], exc_info=error)
         finally:

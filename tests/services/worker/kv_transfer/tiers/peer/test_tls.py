@@ -1,7 +1,8 @@
 """Only a worker's certificate from the cluster's own CA may read or serve chunks, and certificates renew."""
 
+import socket
 import ssl
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -9,11 +10,13 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from segue.secrets.certificates import Authority
+from segue.service import logs
 from segue.service.access import Role
 from segue.service.auth import tls_files
 from segue_worker.kv_transfer.tiers.errors import AccessRefusedError, TierError, UnreachableError
 from segue_worker.kv_transfer.tiers.peer.client import PeerClient
-from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S
+from segue_worker.kv_transfer.tiers.peer.connections import Request
+from tests.services.worker.kv_transfer.tiers.support.background import NEVER_S, TIMEOUT_S
 from tests.services.worker.kv_transfer.tiers.support.memory import commit, delivers, new_ram
 from tests.services.worker.kv_transfer.tiers.support.peers import EPOCH, ServedPeer
 from tests.services.worker.kv_transfer.tiers.support.samples import sample
@@ -79,6 +82,57 @@ def test_only_a_worker_may_ask_for_a_standby_copy(pki, serve):
         assert served.listener.access.counters["peer_port", role].denied == 1
     served.listener.on_copy_request.assert_not_called()
     assert served.client.request_copy(served.peer, bytes(400_000), NEVER_S) == 400_000
+
+
+def test_only_a_worker_may_have_an_object_verified(pki, serve):
+    served = serve(pki(Role.WORKER).tls)
+    served.chunks.verify = Mock()
+
+    def post_as(role: Role) -> None:
+        with closing(PeerClient(pki(role).tls, NEVER_S)) as client:
+            client._exchange(Request("POST", served.address, EPOCH, OBJECT.expected.key), NEVER_S)
+
+    for role in OTHER_ROLES:
+        with pytest.raises(AccessRefusedError, match=role):
+            post_as(role)
+    served.chunks.verify.assert_not_called()
+    post_as(Role.WORKER)
+    served.chunks.verify.assert_called_once()
+
+
+def send_until_closed(served: ServedPeer, data: bytes) -> None:
+    """Send bytes without TLS, and wait for the listener's close, which follows anything that it logs."""
+    with socket.create_connection(("127.0.0.1", served.listener.port), TIMEOUT_S) as client:
+        client.sendall(data)
+        with suppress(ConnectionResetError):
+            while client.recv(4_096):
+                pass
+
+
+def test_failed_handshakes_are_logged_once_for_each_reason(pki, serve, caplog, monkeypatch):
+    monkeypatch.setattr(logs, "_WARNING_INTERVAL_S", 3_600)
+    served = serve(pki(Role.WORKER).tls)
+    for _ in range(20):
+        send_until_closed(served, b"GET / HTTP/1.1\r\n\r\n")
+        send_until_closed(served, b"SSH-2.0-scanner\r\n")
+    assert [record.getMessage() for record in caplog.records] == ["TLS failed on the peer port"] * 2
+    assert len({record.segue_fields["error"].reason for record in caplog.records}) == 2
+
+
+def test_malformed_requests_to_a_port_without_tls_are_not_logged(serve, caplog):
+    served = serve(None)
+    requests = [
+        b"\x16\x03\x01\xff\xfe",
+        b"GET / HTTP/9.9",
+        b"DELETE / HTTP/1.0",
+        b"GET /\xff/../x HTTP/1.0",
+        b"POST /x HTTP/1.0\r\nSegue-Epoch: \xb2",
+        b"PUT /standby HTTP/1.0\r\nContent-Length: -1",
+        b"PUT /standby HTTP/1.0\r\nContent-Length: 0",
+    ]
+    for request in requests:
+        send_until_closed(served, request + b"\r\n\r\n")
+    assert not caplog.records
 
 
 def test_only_a_worker_may_serve(pki, serve):
