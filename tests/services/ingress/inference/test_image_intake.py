@@ -246,6 +246,19 @@ async def test_an_image_costs_each_cache_salt_the_same_work(served: Served, api:
     assert work == [(1, 1), (1, 1), (0, 0)]
 
 
+async def test_a_background_response_shows_its_images_to_no_other_cache_salt(served: Served) -> None:
+    picture = Picture()
+    response = await served.api.result(await served.api.start(input=[user(RESPONSES, picture)], cache_salt="alice"))
+    assert response["status"] == "completed" and served.images == [picture.image]
+
+    # A request that skipped the catalog's confirmation would be faster, and so reveal that the image has been sent.
+    keeps = served.keeps
+    await served.post(RESPONSES, user(RESPONSES, picture), cache_salt="alice", store=False)
+    assert served.keeps == keeps
+    await served.post(RESPONSES, user(RESPONSES, picture), store=False)
+    assert served.keeps == keeps + 1
+
+
 async def test_a_stored_response_continues_under_the_next_requests_salt_with_its_images(served: Served) -> None:
     picture = Picture()
     first = await served.post(RESPONSES, user(RESPONSES, picture), cache_salt="the secret of alice")

@@ -125,9 +125,10 @@ async def test_a_chunk_that_the_local_tiers_lost_is_captured_again(start_worker)
     assert max(worker.engine.captures.values()) == 2
 
 
+@pytest.mark.parametrize("cache_salt", ["", "ab" * 32], ids=["no cache salt", "cache salt"])
 @pytest.mark.parametrize("remembered", [True, False])
-async def test_a_dropped_prefix_is_stored_from_ssd_when_it_is_reused(start_worker, remembered):
-    worker = await start_worker(checkpoint=ONE_UPLOAD, ram_bytes=1)
+async def test_a_dropped_prefix_is_stored_from_ssd_when_it_is_reused(start_worker, model, remembered, cache_salt):
+    worker = await start_worker(model=replace(model, cache_salt=cache_salt), checkpoint=ONE_UPLOAD, ram_bytes=1)
     with failing_uploads(worker):
         ranges = worker.prefill()
         await until(lambda: len(worker.ssd.objects()) == PROMPT_OBJECTS)

@@ -16,8 +16,9 @@ from segue.continuation.layout import LayerSpec, Layout
 from segue.continuation.object_format import TOKENS_TENSOR
 from segue.continuation.objects import ObjectView
 from segue.contracts.v1 import registration_pb2
-from segue.protocol.messages import AssignmentId
+from segue.protocol.messages import AssignmentId, GenerationRequest
 from segue.protocol.wire.convert import to_proto
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange, ChunkLoad, catalog_groups
 from segue_worker.read_cost import CostMeter, ReadCost
 
@@ -53,10 +54,22 @@ class Model:
     layout: Layout = LAYOUT
     fingerprint: str = field(default_factory=lambda: secrets.token_hex(32))
     salt: str = field(default_factory=lambda: secrets.token_hex(32))
+    cache_salt: str = ""
 
     @property
     def owner(self) -> str:
         return tenancy.owner(self.salt)
+
+    @property
+    def root(self) -> str:
+        return chain.root(self.fingerprint, self.request([0]).prefix_salt, self.layout.chunking)
+
+    def request(self, tokens: Sequence[int], output_start: int = 0) -> GenerationRequest:
+        """Return a request of this tenant, which with `output_start` is a resumed one."""
+        output_start = output_start or len(tokens)
+        return GenerationRequest(
+            "r", "m", TokenIds(tokens), output_start, 1, tenant_salt=self.salt, cache_salt=self.cache_salt
+        )
 
     def ranges(self, tokens: Sequence[int]) -> list[CheckpointRange]:
         """Return the ranges that an engine would announce for a new request with these tokens."""
@@ -76,7 +89,7 @@ class Model:
                 tokens=tuple(tokens[node.start : node.end]),
                 sequence_tokens=len(tokens),
             )
-            for node in chain.build_chain(chain.root(self.fingerprint, self.salt, chunking), tokens, chunking).nodes
+            for node in chain.build_chain(self.root, tokens, chunking).nodes
         ]
 
     def registration(self, endpoint: registration_pb2.Endpoint) -> registration_pb2.RegisterRequest:

@@ -16,12 +16,11 @@ import grpc
 from segue.continuation.layout import GroupRange
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, registration_pb2
 from segue.protocol.catalog_facts import ChunkEntry
-from segue.protocol.messages import AssignmentId, GenerationRequest, PrefillCost, Tier
+from segue.protocol.messages import AssignmentId, PrefillCost, Tier
 from segue.protocol.wire.convert import from_proto
 from segue.s3.settings import S3Config
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
-from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange, ChunkLoad
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
 from segue_worker.kv_transfer.settings import RestoreSettings, SsdSettings, StorageSettings
@@ -91,10 +90,7 @@ class StorageWorker:
     def note_prompt(self, tokens: Sequence[int] = PROMPT, *, output_start: int = 0) -> None:
         """Admit a request, which with `output_start` is a resumed one."""
         hashes = [token_range.hash for token_range in self.model.ranges(tokens) if not token_range.tail]
-        request = GenerationRequest(
-            "r", "m", TokenIds(tokens), output_start or len(tokens), 1, tenant_salt=self.model.salt
-        )
-        self.checkpointer.note_prompt(self.model.fingerprint, request, hashes)
+        self.checkpointer.note_prompt(self.model.fingerprint, self.model.request(tokens, output_start), hashes)
 
     def prefill(self, tokens: Sequence[int] = PROMPT) -> list[CheckpointRange]:
         """Compute a prompt and enqueue its chunks, without waiting for the checkpoints."""
@@ -124,8 +120,9 @@ class StorageWorker:
         return entries
 
     async def lookup(self, tokens: Sequence[int] = PROMPT) -> list[ChunkEntry]:
+        model = self.model
         request = chunks_pb2.LookupRequest(
-            fingerprint=self.model.fingerprint, tenant_salt=self.model.salt, tokens=tokens
+            fingerprint=model.fingerprint, owner=model.owner, after=model.root, tokens=tokens
         )
         reply = await self.catalog.Lookup(request, timeout=TIMEOUT_S)
         entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
