@@ -3,7 +3,8 @@
 The demo and the end-to-end tests use this to show that a restore or a failover does not change an answer.
 
 An output counts as exact if transformers would have produced the same tokens, except at floating-point ties.
-Batching and paging change the order of additions, so two tokens with almost equal logits may swap places.
+Batching and paging change the order of additions, so two tokens with almost equal logits may swap places, and a
+token at the edge of `top_k`, `top_p` or `min_p` may fall on either side of it.
 """
 
 from __future__ import annotations
@@ -138,6 +139,7 @@ def _encode(generation: Generation) -> bytes:
         "tokens": list(generation.prompt),
         "generated": list(generation.output),
         "sampling": dict(generation.sampling or {}),
+        "tolerance": LOGIT_TOLERANCE,
         "logprobs": logprobs,
     }
     return json.dumps(request).encode() + b"\n"

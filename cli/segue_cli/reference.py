@@ -12,12 +12,14 @@ Fields of an input line:
     sampling: Optional sampling parameters. `token_ranges` stands in for a grammar: with `[[0, 9], [50, 59]]`,
         the first output token must have an id from 0 to 9, the second from 50 to 59, the third from 0 to 9, and so on.
     choice: Optional index of the output among the choices of one request.
+    tolerance: Optional. The error in a logit that is allowed for at the edges of `top_k`, `top_p` and `min_p`.
     logprobs: Optional. For each output token, `[logprob, [[top id, top logprob], ...]]`.
 
 Fields of a result line:
     tokens, argmax: The number of output tokens, and how many of them have the largest raw logit.
     mismatches: `{index, token, expected, distance}` wherever the reference chooses another token. The distance is a
-        logit difference. For sampling, the logits include their Gumbel noise.
+        logit difference. For sampling, the logits include their Gumbel noise. It is infinite for a token that the
+        filters clearly drop, and 0 if the choice depends only on which side of their edge a token falls.
     logprob_gap: The largest error of a reported log-probability.
 """
 
@@ -75,31 +77,64 @@ def adjust_logits(logits: np.ndarray, sampling: dict, prompt: list[int], output:
     return logits
 
 
-def sampling_probabilities(logits: np.ndarray, sampling: dict) -> np.ndarray:
-    """Apply temperature, top-k, top-p and min-p, in that order, and return probabilities of shape [vocab]."""
-    logits = logits / sampling["temperature"]
-    probs = np.exp(logits - logits.max())
-    probs /= probs.sum()
+def count_kept(descending: np.ndarray, sampling: dict, slack: float = 0.0) -> int:
+    """Return how many tokens pass top-k, top-p and min-p, which apply in that order after the temperature.
 
-    keep = np.ones(len(probs), dtype=bool)
-    top_k = sampling.get("top_k") or 0
+    Args:
+        descending: The sorted logits, of shape [vocab].
+        sampling: The sampling parameters.
+        slack: An error in the logits by which top-p and min-p are widened, or narrowed if it is negative.
+    """
+    temperature = sampling["temperature"]
+    log_ratios = (descending[: sampling.get("top_k") or None] - descending[0]) / temperature  # To the likeliest token.
+    slack /= temperature  # This bounds the error of a log-ratio, and also that of a sum of probabilities.
+
+    keep = np.ones(len(log_ratios), dtype=bool)
     top_p = sampling.get("top_p") or 1.0
-    if top_k or top_p < 1.0:
-        # Sort by descending probability, and break ties by ascending id.
-        order = np.lexsort((np.arange(len(probs)), -probs))
-        if top_k:
-            keep[order[top_k:]] = False
-        if top_p < 1.0:
-            # Top-p applies to the distribution that top-k has left. The token that crosses the threshold stays.
-            kept = np.where(keep, probs, 0.0)
-            kept /= kept.sum()
-            mass_before = np.cumsum(kept[order]) - kept[order]
-            keep[order[mass_before >= top_p]] = False
+    if top_p < 1.0:
+        # Top-p applies to the distribution that top-k has left. The token that crosses the threshold stays.
+        probs = np.exp(log_ratios)
+        probs /= probs.sum()
+        keep &= np.cumsum(probs) - probs < top_p + slack
     if sampling.get("min_p"):
-        keep &= probs >= sampling["min_p"] * probs.max()
+        keep &= log_ratios >= math.log(sampling["min_p"]) - slack
+    return max(1, int(keep.sum()))
 
-    probs = np.where(keep, probs, 0.0)
-    return probs / probs.sum()
+
+def judge_sample(
+    logits: np.ndarray, noise: np.ndarray, sampling: dict, token: int, tolerance: float
+) -> tuple[int, float]:
+    """Return the token that the reference samples, and the distance by which `token` loses.
+
+    Rounding can move a token across the edge of the filters, either by moving the edge or by swapping two tokens with
+    almost equal logits. A token at the edge may therefore win, but need not:
+
+        descending logits   | surely kept | at the edge | surely dropped |
+        `token` may be here |     yes     |     yes     |       no       |
+        it must beat these  |     yes     |  see below  |       no       |
+
+    If `token` itself is at the edge, it must also beat all clearly likelier tokens, since those were kept with it.
+
+    Args:
+        logits: The adjusted logits, of shape [vocab].
+        noise: The Gumbel noise times the temperature, of shape [vocab].
+        sampling: The sampling parameters.
+        token: The generated token.
+        tolerance: The largest error in a logit that rounding explains.
+    """
+    scores = logits + noise
+    order = np.argsort(-logits, kind="stable")  # Ties are broken by ascending id.
+    descending = logits[order]
+    kept = order[: count_kept(descending, sampling)]
+    expected = int(kept[np.argmax(scores[kept])])
+
+    lowest_kept = descending[count_kept(descending, sampling, tolerance) - 1]
+    if logits[token] < lowest_kept - tolerance:
+        return expected, math.inf
+
+    highest_dropped = descending[count_kept(descending, sampling, -tolerance) :].max(initial=-np.inf)
+    is_rival = logits > min(highest_dropped, logits[token]) + tolerance
+    return expected, float(scores[is_rival].max(initial=scores[token]) - scores[token])
 
 
 def logprob_gap(logits: np.ndarray, token: int, reported: list) -> float:
@@ -146,12 +181,12 @@ def compare(model: torch.nn.Module, generation: dict) -> dict:
                 choice=generation.get("choice", 0),
                 vocab=len(adjusted),
             )
-            gumbel = -np.log(-np.log(uniform))
-            is_allowed = sampling_probabilities(adjusted, sampling) > 0
-            adjusted = np.where(is_allowed, adjusted + sampling["temperature"] * gumbel, -np.inf)
+            noise = sampling["temperature"] * -np.log(-np.log(uniform))
+            expected, distance = judge_sample(adjusted, noise, sampling, token, generation.get("tolerance", 0.0))
+        else:
+            expected = int(np.argmax(adjusted))
+            distance = float(adjusted[expected] - adjusted[token])
 
-        expected = int(np.argmax(adjusted))
-        distance = float(adjusted[expected] - adjusted[token])
         if expected != token:
             mismatches.append({"index": index, "expected": expected, "token": token, "distance": distance})
 
