@@ -103,6 +103,12 @@ async def running_requests(echo: Deployment, router: int) -> float:
     return sum([await read_metric(echo.http, *metric, phase=phase) for phase in ("accepted", "streaming")])
 
 
+async def wait_until_ended(streams: list[RecordedStream]) -> None:
+    async for _ in poll("the streams have ended"):
+        if all(stream.done_markers or stream.errors for stream in streams):
+            break
+
+
 @asynccontextmanager
 async def held_streams(
     echo: Deployment, gate: OutputGate, *, on_both_routers: bool = True
@@ -179,9 +185,7 @@ async def test_streams_leave_a_silent_router(echo: Deployment, gate: OutputGate)
     async with held_streams(echo, gate) as streams:
         with frozen(echo.cluster.routers[0]):
             gate.open()
-            async for _ in poll("the streams end while the router is frozen"):
-                if all(stream.done_markers or stream.errors for stream in streams):
-                    break
+            await wait_until_ended(streams)
     assert any(stream.served.get("routers") == 2 for stream in streams)
     closed_tunnels = [line for line in losses if CANCELLED not in line]
     assert "while another router responded" in closed_tunnels[0], "the tunnel's own timeout closed it"
@@ -200,7 +204,5 @@ async def test_a_full_worker_makes_room_for_the_streams_of_a_silent_router(gate:
                         break
                 assert any(CANCELLED in line for line in losses), "the tunnels' own timeout made the room"
                 gate.open()
-                async for _ in poll("the streams end while the router is frozen"):
-                    if all(stream.done_markers or stream.errors for stream in streams):
-                        break
+                await wait_until_ended(streams)
     assert sum(stream.served.get("routers") == 2 for stream in streams) == max(active)

@@ -37,8 +37,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -340,12 +340,18 @@ class _Failover:
     delays: int = 0
     backoff_s: float = 0.0
 
-    def reset_after_progress(self) -> None:
-        """Begin with step 1 at the next failover, because a router has delivered tokens."""
-        self.refused = set()
-        self.second_round = False
-        self.delays = 0
-        self.backoff_s = 0.0
+    @contextmanager
+    def resetting_after_progress(self, progress: Progress) -> Iterator[None]:
+        """Begin with step 1 at the next failover if a router delivers tokens within the block, however that ends."""
+        delivered_before = len(progress.delivered)
+        try:
+            yield
+        finally:
+            if len(progress.delivered) > delivered_before:
+                self.refused = set()
+                self.second_round = False
+                self.delays = 0
+                self.backoff_s = 0.0
 
 
 @dataclass
@@ -414,11 +420,8 @@ class RouterClient:
             delivered_before = len(progress.delivered)
 
             try:
-                try:
+                with failover.resetting_after_progress(progress):
                     await self._submit(tunnel, answer, has_alternative=has_alternative)
-                finally:
-                    if len(progress.delivered) > delivered_before:
-                        failover.reset_after_progress()
             except (_RouterLostError, TunnelClosedError) as error:
                 answer.record_router_loss(str(error), new_tokens=len(progress.delivered) - delivered_before)
                 failover.lost_router = True
