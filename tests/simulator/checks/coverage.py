@@ -89,6 +89,7 @@ def coverage_targets() -> list[str]:
     names += [f"worker fence/{fence.value}" for fence in WorkerFence]
     # A preemption for lack of KV cache, and one after a quantum or at the end of the worker's context.
     names += ["preemption/GrowthRefused", "preemption/TokensSampled"]
+    names += ["route dropped/tunnel-lost", "route dropped/tunnel-replaced"]
     names += [f"handover/{name}" for name in HANDOVER_PATHS]
     names += [f"crash/{name}" for name in CRASH_PATHS]
     for category, union in (

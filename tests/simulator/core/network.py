@@ -7,6 +7,7 @@ A node's `incarnation` counts its starts, so that work meant for a process that 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import Protocol
@@ -72,6 +73,7 @@ class Tunnel:
     router: Endpoint
     worker: Endpoint
     broken: bool = False
+    replaced: bool = False  # The router's own pool has closed it.
 
 
 class Network:
@@ -99,10 +101,16 @@ class Network:
 
     def disconnect(self, tunnel: Tunnel, worker_notices_ms: float, orderly: bool = False) -> None:
         """Close a tunnel at the router now and at the worker later, and dial a replacement."""
-        tunnel.broken = True
-        tunnel.router.tunnel_closed(tunnel, orderly)
-        self._queue.after(worker_notices_ms, tunnel.worker.tunnel_closed, tunnel)
+        self._close_at_router(tunnel, worker_notices_ms, orderly)
         self._dial(tunnel.router, tunnel.worker, 4 * self._settings.dial_ms)  # Includes the pool's backoff.
+
+    def replace(self, tunnels: Sequence[Tunnel]) -> None:
+        """Open a new tunnel for each of these, and then close them gracefully, as the pool does in a swap."""
+        working = [tunnel for tunnel in tunnels if not tunnel.broken]
+        for tunnel in working:
+            self._open(tunnel.router, tunnel.worker, (tunnel.router.incarnation, tunnel.worker.incarnation))
+        for tunnel in working:
+            self._close_at_router(tunnel, self._settings.latency_ms, orderly=True)
 
     def hang_up(self, tunnel: Tunnel, sender: Endpoint, orderly: bool) -> None:
         """Close the tunnel of a process that exited. The other end notices after the link's delay."""
@@ -135,6 +143,12 @@ class Network:
             self._queue.at(link.delay_heartbeats_until, self.send, tunnel, tunnel.worker, heartbeat)
         else:
             self.send(tunnel, tunnel.worker, heartbeat)
+
+    def _close_at_router(self, tunnel: Tunnel, worker_notices_ms: float, orderly: bool) -> None:
+        tunnel.broken = True
+        tunnel.replaced = orderly
+        tunnel.router.tunnel_closed(tunnel, orderly)
+        self._queue.after(worker_notices_ms, tunnel.worker.tunnel_closed, tunnel)
 
     def _dial(self, router: Endpoint, worker: Endpoint, delay_ms: float) -> None:
         self._queue.after(delay_ms, self._open, router, worker, (router.incarnation, worker.incarnation))

@@ -32,6 +32,7 @@ class FaultKind(Enum):
     # On the router `target`.
     LOSE_TUNNEL = "lose-tunnel"  # Its `n`-th tunnel to worker `peer` breaks. The worker notices after `duration_ms`.
     RETIRE = "retire"  # Its tunnels to worker `peer` close gracefully, even if they are in use.
+    REPLACE_TUNNELS = "replace-tunnels"  # Like RETIRE, but each tunnel's replacement is open before it closes.
     LOSE_ATTACH = "lose-attach"  # Its tunnel from ingress breaks.
     BAD_PLAN = "bad-plan"  # Its next plan has `nodes.planner.PlanDefect` number `n`.
     STRAY_TIMER = "stray-timer"  # A cancelled timer fires anyway.
@@ -322,6 +323,7 @@ _FAULT_ROLES: dict[FaultKind, tuple[str, ...]] = {
     FaultKind.CRASH: ("node",),
     FaultKind.LOSE_TUNNEL: ("router", "worker"),
     FaultKind.RETIRE: ("router", "worker"),
+    FaultKind.REPLACE_TUNNELS: ("router", "worker"),
     FaultKind.LOSE_ATTACH: ("router",),
     FaultKind.BAD_PLAN: ("router",),
     FaultKind.STRAY_TIMER: ("router",),

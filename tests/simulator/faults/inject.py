@@ -87,6 +87,8 @@ def _inject_router_fault(cluster: Cluster, router: RouterNode, fault: Fault) -> 
         case FaultKind.RETIRE if tunnels:
             for tunnel in tunnels:
                 env.network.disconnect(tunnel, env.settings.latency_ms, orderly=True)
+        case FaultKind.REPLACE_TUNNELS if tunnels:
+            env.network.replace(tunnels)
         case FaultKind.CANCEL_BY_ID:
             router.feed(RequestCancelled(fault.target))
         case FaultKind.WAKE:

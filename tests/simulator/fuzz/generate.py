@@ -23,6 +23,7 @@ _FREQUENCIES: dict[FaultKind, int] = {
     FaultKind.LOSE_TUNNEL: 6,
     FaultKind.LOSE_ATTACH: 3,
     FaultKind.RETIRE: 4,
+    FaultKind.REPLACE_TUNNELS: 3,
     FaultKind.CRASH: 6,
     FaultKind.DRAIN: 4,
     FaultKind.FREEZE: 2,
@@ -340,7 +341,7 @@ def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, 
         case FaultKind.CRASH:
             target = router if rng.random() < 0.3 else worker
             return Fault(at_ms, kind, target, duration_ms=round(rng.uniform(10, 800)))
-        case FaultKind.RETIRE:
+        case FaultKind.RETIRE | FaultKind.REPLACE_TUNNELS:
             return Fault(_busy_time(rng, requests), kind, router, worker)
         case FaultKind.DRAIN:
             return Fault(_busy_time(rng, requests), kind, worker, duration_ms=rng.choice((0.0, 40.0, 1_000.0)))

@@ -200,7 +200,8 @@ class RouterNode(SimulatedProcess):
 
     def tunnel_closed(self, tunnel: Tunnel, orderly: bool = False) -> None:
         if self.tunnels.pop(tunnel.id, None) is not None:
-            self.apply_discovery(self.tracker.tunnel_closed(tunnel.id, self.env.queue.now, orderly))
+            effects = self.tracker.tunnel_closed(tunnel.id, self.env.queue.now, orderly)
+            self.apply_discovery(effects, tunnel_replaced=tunnel.replaced)
 
     def _tick(self) -> None:
         for tunnel_id in sorted(self._tunnels_with_frames):
@@ -219,8 +220,8 @@ class RouterNode(SimulatedProcess):
         if self._leaving.processes or before.processes:
             self.feed(self._leaving)
 
-    def apply_discovery(self, effects: list[discovery.DiscoveryEffect]) -> None:
-        """Apply the effects of the worker tracker."""
+    def apply_discovery(self, effects: list[discovery.DiscoveryEffect], *, tunnel_replaced: bool = False) -> None:
+        """Apply the effects of the worker tracker. With `tunnel_replaced`, the router has closed a tunnel itself."""
         for effect in effects:
             self.env.coverage.add("discovery effect", type(effect).__name__)
             match effect:
@@ -238,12 +239,17 @@ class RouterNode(SimulatedProcess):
                 case discovery.WorkerRemoved():
                     self.fleet.forget(effect)
                 case discovery.RoutesEnded():
-                    for assignment, (tunnel_id, candidate) in tuple(self._routes.items()):
-                        if tunnel_id == effect.tunnel:
-                            self.feed(events.RouteDropped(assignment, candidate.worker, candidate.epoch, "tunnel lost"))
+                    self._drop_routes(effect.tunnel, tunnel_replaced)
                 case discovery.WorkerUnavailable():
                     self.feed(effect)
                     self._replan_if_coverage_changed()
+
+    def _drop_routes(self, closed_tunnel_id: int, tunnel_replaced: bool) -> None:
+        reason = "tunnel-replaced" if tunnel_replaced else "tunnel-lost"
+        for assignment, (tunnel_id, candidate) in tuple(self._routes.items()):
+            if tunnel_id == closed_tunnel_id:
+                self.env.coverage.add("route dropped", reason)
+                self.feed(events.RouteDropped(assignment, candidate.worker, candidate.epoch, reason, tunnel_replaced))
 
     def _replan_if_coverage_changed(self) -> None:
         """Plan all queued requests again if the model has gained its first ready worker or lost its last one."""
