@@ -141,7 +141,7 @@ test-agents: setup $(call environment,agents)
 
 # Run the remote engine in front of real SGLang servers, on the CPU.
 test-sglang: setup $(call environment,sglang)
-	@$(BIN)/python -m pytest tests/e2e/test_remote_sglang.py $(ARGS)
+	@$(BIN)/python -m pytest tests/e2e/test_remote_sglang*.py $(ARGS)
 
 # Run all tests that need no vLLM on the newest dependencies, apart from torch, aetcd and the protos' generator.
 test-newest: $(call environment,newest)

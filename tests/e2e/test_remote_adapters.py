@@ -8,18 +8,19 @@ from pathlib import Path
 import pytest
 from tokenizers import Tokenizer
 
+from segue_cli.demo.admin_client import describe
 from segue_cli.embedded.polling import poll
 from segue_worker.models.tiny import write_tiny_without_weights
 from tests.e2e.support import kill, print_log, random_prompt, withhold
 from tests.e2e.test_remote import MAX_WITHHELD_TOKENS, REPORT_HITS, TIMEOUT_S, VOCABULARY, deploy_remote
-from tests.e2e.test_remote_faults import in_front_of
+from tests.e2e.test_remote_faults import in_front_of, set_no_coverage_wait
 from tests.services.worker.engines.remote.scripted_server import ScriptedServer, listening
 from tests.support.answer_kinds import ChatStream
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment
 from tests.support.engines import VLLM_036, VLLM_BLOCK_SIZE
 from tests.support.output_gate import OutputGate
 from tests.support.random_models import write_model_with_vocabulary, write_random_adapter
-from tests.support.streams import record_stream
+from tests.support.streams import RecordedStream, record_stream
 from tests.support.vllm_server import vllm_servers
 
 pytestmark = pytest.mark.slow
@@ -60,6 +61,52 @@ async def test_an_adapters_stream_passes_over_a_server_without_it(tmp_path: Path
         assert (call.body["model"], resumed_call.body["model"]) == ("sql", "sql")
         assert stream.served["workers"] == [first_worker, last_worker]
         assert without_adapter.calls.empty()
+
+
+async def test_a_lost_adapter_is_refused_until_it_is_back_and_interrupts_no_other_stream(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_tiny_without_weights(tmp_path)
+    tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
+    adapters = {"sql": "/adapters/sql"}
+    set_no_coverage_wait(1.0, tmp_path, monkeypatch)
+    async with (
+        listening(ScriptedServer(tokenizer, str(tmp_path), adapters=adapters)) as server,
+        in_front_of(tmp_path, [server.url], RELAXED_ROUTER_SETTINGS) as front,
+    ):
+        deployment = front.deployment
+        (worker,) = deployment.cluster.workers.values()
+        server.automatic = False
+
+        def send(model: str) -> asyncio.Task[RecordedStream]:
+            fields = {"model": model, "max_tokens": 2}
+            return asyncio.create_task(record_stream(deployment, random_prompt(20, seed=0), fields))
+
+        base_answer = send(deployment.model)
+        base_call = await server.calls.get()
+        base_call.tokens(ord("a"))
+
+        # The server stays full, so the adapter's request is in the router's queue when the adapter vanishes.
+        queued = send("sql")
+        (await server.calls.get()).refuse_as_full()
+        server.adapters = {}
+        async for _ in poll("the adapter's request has ended"):
+            if queued.done():
+                break
+            if not server.calls.empty():
+                server.calls.get_nowait().refuse_as_full()
+        for refused in (await queued, await send("sql")):
+            assert refused.status == 503 and "no worker can be reached" in refused.errors[0], refused.errors
+        assert len((await describe(worker.target)).observation.models) == 1
+
+        server.automatic = True
+        server.adapters = adapters
+        async for _ in poll("the adapter is served again"):
+            if (await send("sql")).status == 200:
+                break
+        base_call.finish(ord("b"))
+        (await base_answer).assert_complete()
+        assert (await base_answer).served["attempts"] == 1 and front.restarts == [0]
 
 
 def answers_of(deployment: Deployment) -> dict[str, ChatStream]:

@@ -30,6 +30,7 @@ pytestmark = pytest.mark.slow
 
 TIMEOUT_S = 500.0
 ARRIVAL_INTERVAL_S = 0.25
+PROMPT_TOKENS = 40
 _SEEDS = itertools.count()
 
 
@@ -67,11 +68,19 @@ async def in_front_of(folder: Path, urls: Sequence[str], router_settings: Mappin
         yield Front(deployment, blamed)
 
 
+def set_no_coverage_wait(wait_s: float, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Set how long the routers that start after this hold a request for which they have no worker."""
+    config = folder / "segue.toml"
+    config.write_text(f"[router.pool]\nno_coverage_wait_s = {wait_s}\n")
+    monkeypatch.setenv("SEGUE_CONFIG", str(config))
+
+
 @dataclass
 class Traffic:
     """The answers that have ended, and the longest that any request has waited for a token."""
 
     streams: list[RecordedStream] = field(default_factory=list)
+    streaming: set[str] = field(default_factory=set)  # The requests that have got text, and have not ended.
     longest_wait_s: float = 0.0
 
     @property
@@ -81,13 +90,15 @@ class Traffic:
     async def send(self, deployment: Deployment, max_tokens: int) -> None:
         waiting_since = time.monotonic()
 
-        async def on_delta(_stream: RecordedStream) -> None:
+        async def on_delta(stream: RecordedStream) -> None:
             nonlocal waiting_since
+            self.streaming.add(stream.request_id)
             self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - waiting_since)
             waiting_since = time.monotonic()
 
         fields = {"max_tokens": max_tokens, "ignore_eos": True}
-        stream = await record_stream(deployment, random_prompt(40, next(_SEEDS)), fields, on_delta)
+        stream = await record_stream(deployment, random_prompt(PROMPT_TOKENS, next(_SEEDS)), fields, on_delta)
+        self.streaming.discard(stream.request_id)
         stream.assert_complete()
         assert len(stream.tokens) == max_tokens
         self.streams.append(stream)
@@ -100,8 +111,8 @@ class Traffic:
 
 
 @asynccontextmanager
-async def steady_arrivals(front: Front, max_tokens: int) -> AsyncIterator[Traffic]:
-    """Send requests before, during and after the block. Assert that all complete, and that none is blamed."""
+async def steady_arrivals(front: Front, max_tokens: int, *, may_blame: bool = False) -> AsyncIterator[Traffic]:
+    """Send requests before, during and after the block. Assert that all complete, and by default that none is named."""
     traffic = Traffic()
     front.blamed.clear()
 
@@ -118,7 +129,7 @@ async def steady_arrivals(front: Front, max_tokens: int) -> AsyncIterator[Traffi
         yield traffic
         await traffic.wait_for_answers(4)
         arrivals.cancel()
-    assert front.blamed == []
+    assert may_blame or front.blamed == []
 
 
 POISON = random_prompt(20, next(_SEEDS))

@@ -32,6 +32,7 @@ from tests.e2e.test_remote import (
     only_first_worker,
 )
 from tests.e2e.test_remote_faults import Front, in_front_of, steady_arrivals
+from tests.e2e.test_remote_full_servers import MAX_RUNNING, check_burst_and_failover
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.support import polling
 from tests.support.answer_kinds import FORCED_CALL, JSON_ANSWER, MAX_JSON_TOKENS, PENALTIES, ChatStream
@@ -41,17 +42,11 @@ from tests.support.engines import VLLM_032_V1
 from tests.support.output_gate import OutputGate
 from tests.support.random_models import answer_in_transformers, write_model_with_vocabulary, write_random_adapter
 from tests.support.router_client import Tenant, generate
-from tests.support.sglang_server import SGLANG_INSTALLED, SglangServer, sglang_servers
+from tests.support.sglang_server import NEEDS_SGLANG, SglangServer, sglang_servers
 from tests.support.streams import record_stream
 from tests.support.vllm_server import vllm_servers
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.timeout(1_800),
-    pytest.mark.skipif(
-        not SGLANG_INSTALLED, reason="unsupported here: SGLang is not installed; run `make test-sglang`"
-    ),
-]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800), NEEDS_SGLANG]
 
 FLAGS = ("--grammar-backend=llguidance", "--enable-cache-report")
 HELD_AT = 30
@@ -143,7 +138,10 @@ class TestSmolLM2:
         self, front: Front, servers: list[SglangServer], gate: OutputGate, undisturbed: Answers
     ) -> None:
         cluster = front.deployment
-        async with steady_arrivals(front, max_tokens=2), held_answers(cluster, gate, KINDS, HELD_AT) as answers:
+        async with (
+            steady_arrivals(front, max_tokens=2, may_blame=True),
+            held_answers(cluster, gate, KINDS, HELD_AT) as answers,
+        ):
             await kill(servers[0].child)
         assert_moved_once(cluster, answers, HELD_AT)
         assert_unchanged(answers, undisturbed)
@@ -188,6 +186,15 @@ async def test_after_sigterm_a_greedy_stream_continues_unchanged_on_vllm(toy: Pa
     answer = answers["plain"]
     expected, _ = answer_in_transformers(toy, answer.prompt, len(answer.tokens))
     assert answer.tokens == expected
+
+
+async def test_full_servers_fail_no_request(toy: Path) -> None:
+    limits = (f"--max-running-requests={MAX_RUNNING}", "--max-queued-requests=1")
+    async with (
+        sglang_servers(toy, 2, *limits, sink=print_log) as servers,
+        in_front_of(toy, [server.url for server in servers], RELAXED_ROUTER_SETTINGS) as front,
+    ):
+        await check_burst_and_failover(front, [server.child for server in servers], names_prompts=True)
 
 
 class TestToyModel:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import httpx2
+import pytest
 
 from segue_cli.embedded.children import Child, Sink, Supervisor
 from segue_cli.embedded.ports import free_ports
@@ -16,7 +17,10 @@ from tests.support.paths import REPO_ROOT
 from tests.support.stock_server import server_spec
 
 _ENVIRONMENT = REPO_ROOT / ".venvs/sglang"
-SGLANG_INSTALLED = (_ENVIRONMENT / ".installed").exists()
+NEEDS_SGLANG = pytest.mark.skipif(
+    not (_ENVIRONMENT / ".installed").exists(),
+    reason="unsupported here: SGLang is not installed; run `make test-sglang`",
+)
 
 _ARGUMENTS = (
     "--host=127.0.0.1",
@@ -65,15 +69,23 @@ def _variables(ranks: int) -> dict[str, str]:
 
 @asynccontextmanager
 async def sglang_servers(
-    model: Path, count: int, *arguments: str, ranks: int = 1, sink: Sink
+    model: Path, count: int, *arguments: str, ranks: int = 1, faults_file: Path | None = None, sink: Sink
 ) -> AsyncIterator[list[SglangServer]]:
-    """Yield `count` ready servers of one Llama model, with data-parallel `ranks` and further `arguments`."""
-    command = (str(_ENVIRONMENT / "bin/python"), "-m", "sglang.launch_server", f"--model-path={model}")
+    """Yield `count` ready servers of one Llama model, with data-parallel `ranks` and further `arguments`.
+
+    `sglang_shim/launch_with_faults.py` describes the `faults_file`.
+    """
+    variables = _variables(ranks)
+    launcher = "sglang.launch_server"
+    if faults_file is not None:
+        variables["SHIM_FAULTS"] = str(faults_file)
+        launcher = "launch_with_faults"
+    command = (str(_ENVIRONMENT / "bin/python"), "-m", launcher, f"--model-path={model}")
 
     def spawn(port: int) -> SglangServer:
         url = f"http://127.0.0.1:{port}"
         argv = (*command, f"--port={port}", f"--dp-size={ranks}", *_ARGUMENTS, *arguments)
-        spec = server_spec(f"sglang-{port}", argv, _variables(ranks), ready_url=f"{url}/ready")
+        spec = server_spec(f"sglang-{port}", argv, variables, ready_url=f"{url}/ready")
         return SglangServer(url, supervisor.spawn(spec), supervisor)
 
     async with Supervisor(sink) as supervisor:

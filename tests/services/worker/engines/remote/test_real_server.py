@@ -5,6 +5,7 @@ The Rust front end also has the ranks, cache hits, aborts and failures that the 
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import random
@@ -268,3 +269,44 @@ async def test_behind_the_rust_front_end_only_an_engines_crash_blames_a_prompt(
                 server.crash_engine()
             await polling.until(lambda: exits)
             assert driver.running_at_failure == ([run.assignment] if fault == "engine crash" else None)
+
+
+@pytest.mark.parametrize("build", distinct(VLLM_036, VLLM_036_RUST), ids=str)
+async def test_a_full_server_ends_jobs_as_full_and_delays_a_workers_start(
+    build: VllmBuild, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(polling, "TIMEOUT_S", 900.0)
+    async with vllm_servers(build, write_random_model(tmp_path), 1, "--max-num-queued-reqs=1", sink=print) as (server,):
+        settings = WorkerSettings(engine="remote", engine_url=server.url, engine_timeout_s=900, startup_wait_s=900)
+        async with aclosing(await load_remote_engine(settings)) as remote:
+            driver = Driver(remote)
+            # Of simultaneous requests, vLLM can refuse some only after their status 200.
+            runs = [driver.submit(driver.reserve(prompt(20, seed), ENDLESS)) for seed in range(8)]
+            await polling.until(lambda: all(run.tokens or run.events_of(JobEnded) for run in runs))
+            ends = [event for run in runs for event in run.events_of(JobEnded)]
+            assert ends and all(event.full for event in ends), ends
+
+            caplog.clear()
+            loading = asyncio.create_task(load_remote_engine(settings))
+            await polling.until(lambda: "waiting for room" in caplog.text or loading.done())
+            assert not loading.done()
+        async with aclosing(await loading) as second:
+            assert second.describe() == driver.info
+
+
+@pytest.mark.parametrize("has_connector", [False, True])
+async def test_a_kv_connector_that_ignores_salts_is_reported(
+    has_connector: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    storage = {"shared_storage_path": str(tmp_path / "kv")}
+    connector = {"kv_connector": "ExampleConnector", "kv_role": "kv_both", "kv_connector_extra_config": storage}
+    arguments = [Vllm.cached_tokens_flag]
+    if has_connector:
+        arguments.append(f"--kv-transfer-config={json.dumps(connector)}")
+    async with vllm_servers(VLLM_032_V1, write_random_model(tmp_path / "model"), 1, *arguments, sink=print) as (
+        server,
+    ):
+        settings = WorkerSettings(engine="remote", engine_url=server.url, engine_timeout_s=900)
+        async with aclosing(await load_remote_engine(settings)) as remote:
+            await remote.warm_up()
+    assert ("ignores cache_salt" in caplog.text) == has_connector
