@@ -111,6 +111,9 @@ class WorkerChecker:
         self._has_growth_timer = False
         self._now_ms = 0.0
         self._last_preemption_ms = 0.0
+        # When the engine last refused a job as full, and how many accepted assignments were left.
+        self._full_at_ms = 0.0
+        self._places_when_full = spec.max_requests
 
         # The offers that had `reserve_if_declined`, and their input lengths by request id.
         self._starved_offers: set[AssignmentId] = set()
@@ -181,6 +184,9 @@ class WorkerChecker:
                 state = self.assignments[event.assignment]
                 state.reserved = state.reserved_before
                 state.growth_refused = True
+            case events.RunFailed(status=ResultStatus.FULL) if not self.assignments[event.assignment].closed:
+                self._full_at_ms = self._now_ms
+                self._places_when_full = sum(state.accepted for state in self._live()) - 1
             case events.GrowthDue():
                 self._has_growth_timer = False
             case events.Restarted():
@@ -188,6 +194,7 @@ class WorkerChecker:
                 self._draining = False
                 self._drain_expired = False
                 self._has_growth_timer = False
+                self._places_when_full = self._spec.max_requests
                 self.assignments.clear()
                 self._reported_reservations = []
 
@@ -413,7 +420,8 @@ class WorkerChecker:
         has_no_alternative = offer.starved_ms or offer.suspect
         can_go_elsewhere = not (has_begun or self._draining or has_no_alternative)
 
-        is_full = len(self.assignments) >= spec.max_requests
+        regained_places = 2 ** int((self._now_ms - self._full_at_ms) / 1_000) - 1
+        is_full = len(self.assignments) >= min(spec.max_requests, self._places_when_full + regained_places)
         has_too_many_prefetches = (
             self._loads_context(offer.request) and self._loading_prefetches() >= spec.max_prefetches
         )
