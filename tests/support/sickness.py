@@ -31,7 +31,7 @@ class Sickness(enum.StrEnum):
 
     SLOW = "slow"  # Each step takes `SLOWDOWN` times as long.
     COMPUTES_NAN = "computes NaN"  # Each step fails its jobs.
-    STORES_NAN = "stores NaN"  # One value of each object. The worker's own device keeps the right value.
+    STORES_NAN = "stores NaN"  # The last value of each object. The worker's own device keeps the right value.
     STORES_WRONG_VALUES = "stores wrong values"  # All values of each object, but they stay finite.
 
     @property
@@ -71,20 +71,26 @@ def _patch_steps() -> None:
     from segue_worker.engines.native.runtime.loop import DeviceLoop
 
     forward = DeviceLoop._forward
+    record_step = DeviceLoop._record_step
+
+    def delay_and_record_step(loop: DeviceLoop, decodes: Any, prefills: Any, started_s: float) -> None:
+        """Stretch the whole step, because the tiny model's forward pass is only a part of it."""
+        if decodes or prefills:
+            elapsed_s = time.perf_counter() - started_s
+            step_s = max(elapsed_s, float(os.environ[_STEP_VARIABLE]))
+            if _strikes(Sickness.SLOW):
+                step_s *= SLOWDOWN
+            time.sleep(step_s - elapsed_s)
+        record_step(loop, decodes, prefills, started_s)
 
     def sick_forward(*arguments: Any) -> list[Any]:
-        started_s = time.perf_counter()
         outputs = forward(*arguments)
-        elapsed_s = time.perf_counter() - started_s
-        step_s = max(elapsed_s, float(os.environ[_STEP_VARIABLE]))
-        if _strikes(Sickness.SLOW):
-            step_s *= SLOWDOWN
-        time.sleep(step_s - elapsed_s)
         if _strikes(Sickness.COMPUTES_NAN):
             return [output._replace(has_nan=True) for output in outputs]
         return outputs
 
     replace_attribute(DeviceLoop, "_forward", sick_forward)
+    replace_attribute(DeviceLoop, "_record_step", delay_and_record_step)
 
 
 def _patch_captures() -> None:
@@ -95,7 +101,7 @@ def _patch_captures() -> None:
     def sick_capture(copier: PageCopier, source: Any, target: Any) -> None:
         capture(copier, source, target)
         if _strikes(Sickness.STORES_NAN):
-            target.kv_bytes().view("float32").flat[0] = math.nan
+            target.kv_bytes().view("float32").flat[-1] = math.nan
         if _strikes(Sickness.STORES_WRONG_VALUES):
             values = target.kv_bytes().view("float32")
             values *= _WRONG_FACTOR
