@@ -6,6 +6,7 @@
 - `background`: the clients of background responses, and the checks of their answers.
 - `faults`: injects each fault, heals it and times the recovery.
 - `network`, `writer_rotation`: partitions, silent drops and the replacement of writers, each with proof of its effect.
+- `sick_workers`: slow, full and NaN workers, each with proof of its effect.
 - `sockets`: finds the process behind a connection, so that a partition can single it out.
 - `log`: the output of all processes.
 - `checks`: examines the cluster after the last fault.

@@ -40,18 +40,21 @@ from tests.chaos.run import (
     supported_kinds,
 )
 from tests.chaos.schedule import MAX_OUTAGE_S, make_schedule
+from tests.chaos.sick_workers import SERVER_MAX_REQUESTS
 from tests.support.engines import VLLM_032_V1, vllm_settings
-from tests.support.vllm_server import vllm_servers
+from tests.support.vllm_server import VllmServer, vllm_servers
 
 
 @asynccontextmanager
-async def cluster_spec(state: Path, engine: EngineName, log: Log) -> AsyncIterator[ClusterSpec]:
-    """Yield the cluster's configuration. The remote engine's servers run until the context ends, without faults."""
+async def cluster_spec(
+    state: Path, engine: EngineName, log: Log
+) -> AsyncIterator[tuple[ClusterSpec, list[VllmServer]]]:
+    """Yield the cluster's configuration and the remote engine's servers, which run until the context ends."""
     spec = ClusterSpec(
         state, ("tiny",), engine=engine, router_settings=ROUTER_SETTINGS, ingress_settings=INGRESS_SETTINGS
     )
     if engine == "native":
-        yield replace(spec, worker_settings=WORKER_SETTINGS)
+        yield replace(spec, worker_settings=WORKER_SETTINGS), []
         return
 
     from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
@@ -63,25 +66,29 @@ async def cluster_spec(state: Path, engine: EngineName, log: Log) -> AsyncIterat
         # A prompt that was in prefill during a hang is a suspect of the crash quarantine. With only one other worker,
         # it would wait for vLLM's restart, whose duration depends on the machine.
         settings = vllm_settings() | WORKER_SETTINGS | THREE_WORKER_SETTINGS | timeout
-        yield replace(spec, workers=3, worker_settings=settings)
+        yield replace(spec, workers=3, worker_settings=settings), []
         return
 
     lanes = WORKER_SETTINGS["lanes"]
-    arguments = (f"--max-num-seqs={lanes}", f"--max-model-len={WORKER_SETTINGS['max_context']}")
+    arguments = (
+        f"--max-num-seqs={lanes}",
+        f"--max-num-queued-reqs={SERVER_MAX_REQUESTS}",
+        f"--max-model-len={WORKER_SETTINGS['max_context']}",
+    )
     async with vllm_servers(VLLM_032_V1, model, spec.workers, *arguments, sink=log.write) as servers:
         found = tuple([await find_server(server.url, str(model)) for server in servers])
-        yield replace(spec, servers=found, worker_settings={"engine": "remote", "lanes": lanes, **timeout})
+        yield replace(spec, servers=found, worker_settings={"engine": "remote", "lanes": lanes, **timeout}), servers
 
 
 async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log) -> Report:
     log.announce("starting the cluster")
     async with (
-        cluster_spec(state, options.engine, log) as spec,
+        cluster_spec(state, options.engine, log) as (spec, servers),
         run_chaos_cluster(ChaosCluster, spec, log.write) as cluster,
     ):
         load = Load(cluster, seed, options.users)
         background = BackgroundLoad(cluster, seed)
-        injector = Injector(cluster, load, background, log)
+        injector = Injector(cluster, load, background, log, servers)
         kinds = supported_kinds(cluster, log)
         schedule = make_schedule(seed, options.rounds, options.round_s, kinds, options.max_outage_s, spec.workers)
         report = Report(injector.injections, injector.problems, without_storage=not cluster.has_storage)

@@ -45,6 +45,7 @@ class Answer:
         replay: The events of a stream from the start, some time after its end.
         stored: The response object at that time.
         error: Why the client gave up.
+        interruption: The 503 or the broken connection that ended the first request, if any did.
     """
 
     max_tokens: int
@@ -57,6 +58,7 @@ class Answer:
     replay: list[Json] = field(default_factory=list)
     stored: Json = field(default_factory=dict)
     error: str = ""
+    interruption: str = ""
 
     @property
     def id(self) -> str:
@@ -238,11 +240,15 @@ class BackgroundLoad:
             **(answer.sampling or {"temperature": 0}),
         }
         url = next(self._urls(answer.ingress))
-        with suppress(httpx2.TransportError, _UnavailableError):
+        try:
             if answer.polls:
                 answer.response = await self._fetch("POST", url, json=body)
             else:
                 await _record(answer, self._events("POST", url, json=body))
+        except _UnavailableError as error:
+            answer.interruption = str(error)
+        except httpx2.TransportError as error:
+            answer.interruption = type(error).__name__
 
     async def _follow(self, answer: Answer) -> None:
         """Ask the ingresses in round robin, healthy or not, until the response has ended."""

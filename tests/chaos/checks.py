@@ -9,9 +9,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from pathlib import Path
 
+from segue.continuation.tenancy import DEFAULT_TENANT, salt
+from segue.protocol.messages import GenerationRequest
 from segue.service.access import Role
+from segue.token_ids import TokenIds
 from segue_cli.demo.admin_client import AdminClient
 from segue_cli.embedded.polling import WaitTimeoutError, poll
+from segue_router.controller.nan_prefixes import with_derived_salt
 from segue_worker.kv_transfer.tiers.ssd.tier import FULL_COOLDOWN_S
 from tests.chaos.cluster import ChaosCluster, tls_variables
 from tests.chaos.load import Load, Stream
@@ -19,6 +23,7 @@ from tests.e2e.support import SEGUE, random_prompt
 from tests.support.processes import run_command
 
 _TIMEOUT_S = 90.0
+_MAX_SALTS = 4  # A prefix that was computed afresh can be stored with NaN again.
 _ZERO_WHEN_IDLE = {
     "ingress": ("requests_in_flight", "request_memory_bytes", "background_running"),
     "router": ("active", "num_requests_waiting", "uncovered", "pool_routes"),
@@ -46,7 +51,7 @@ async def checkpoints(cluster: ChaosCluster, load: Load) -> list[str]:
             for history in filter(None, load.conversations):
                 stream = await load.request(Stream(history + random_prompt(64, len(history))[1:], max_tokens=1))
                 subject = f"the conversation of {stream.request_id}"
-                await admin.wait_until_durable(stream.prompt)
+                await _wait_until_durable_under_any_salt(cluster, admin, stream.prompt)
         except WaitTimeoutError as error:
             return [f"{subject} was not checkpointed: {error}"]
     return []
@@ -110,6 +115,23 @@ async def _lasting(find: Callable[[], Awaitable[list[str]]]) -> list[str]:
             if not problems:
                 break
     return problems
+
+
+async def _wait_until_durable_under_any_salt(cluster: ChaosCluster, admin: AdminClient, prompt: list[int]) -> None:
+    """Wait until a prompt is stored under its tenant's salt, or under one that a router derives after NaN."""
+    tenant_salt = salt(DEFAULT_TENANT, bytes.fromhex(cluster.tenant_secret))
+    request = GenerationRequest("", "", TokenIds(), output_start=0, max_new_tokens=1, tenant_salt=tenant_salt)
+    waits = []
+    for _ in range(_MAX_SALTS):
+        waits.append(asyncio.create_task(admin.wait_until_durable(prompt, prefix_salt=request.prefix_salt)))
+        request = with_derived_salt(request)
+    try:
+        done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
+    finally:
+        for wait in waits:
+            wait.cancel()
+        await asyncio.gather(*waits, return_exceptions=True)
 
 
 async def _new_prompt_on(worker: str, load: Load) -> Stream:

@@ -36,6 +36,7 @@ from tests.support.etcd_cluster import EtcdCluster, etcd_cluster
 from tests.support.fault_proxy import FaultProxy
 from tests.support.hang import with_hang_switch
 from tests.support.paths import REPO_ROOT
+from tests.support.sickness import SicknessSwitch
 from tests.support.standby_log import with_standby_log
 from tests.support.wrapping import wrap_spec
 
@@ -46,6 +47,7 @@ KEYS = {tenant: generate_key() for tenant in (*TEAMS, RARE_TENANT, GREEDY_TENANT
 _RECOVERY_TIMEOUT_S = 300.0
 _PROBE_TIMEOUT_S = 2.0
 _PROBE_INTERVAL_S = 0.5
+_MIN_STEP_S = 0.008  # On any machine, a slow worker's long answer then lasts until the worker is suspended.
 _WORKER_HOST = "127.0.0.2"  # See `FaultProxy.forward_peer_port`.
 
 
@@ -80,6 +82,7 @@ class ChaosCluster(Cluster):
     Attributes:
         proxies: The proxy in front of each replica, by name. Clients get the addresses of all catalogs, or of all etcd
             members, and must find one that works.
+        sickness: Makes native workers sick.
     """
 
     etcd_cluster: EtcdCluster
@@ -90,6 +93,7 @@ class ChaosCluster(Cluster):
         self.replicas: dict[str, Replica] = {}
         self.proxies: dict[str, FaultProxy] = {}
         self.disks: dict[str, Disk] = {}
+        self.sickness = SicknessSwitch(spec.state, _MIN_STEP_S)
         self._stack = stack
         self._proxy_stacks: dict[str, AsyncExitStack] = {}
 
@@ -201,6 +205,16 @@ class ChaosCluster(Cluster):
         routable = [item.endpoint for item in listing.workers if is_routable(item)]
         return process in {WorkerProcess(endpoint.worker, endpoint.epoch) for endpoint in routable}
 
+    async def is_suspended(self, worker: Replica) -> bool:
+        """Return whether any router has suspended the worker."""
+        for router in self.named("router"):
+            async with self.open_channel(router.address.target, Role.ROUTER) as channel:
+                stub = router_pb2_grpc.RouterStub(channel)
+                listing = await stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_RECOVERY_TIMEOUT_S)
+            if any(item.suspended and item.heartbeat.worker == worker.worker_id for item in listing.workers):
+                return True
+        return False
+
     async def _is_connected(self, replica: Replica) -> bool:
         workers, routers, ingresses = ({*self.healthy(component)} for component in ("worker", "router", "ingress"))
         match replica.component:
@@ -275,6 +289,8 @@ class ChaosCluster(Cluster):
             spec = with_hang_switch(wrap_spec(spec, batching.__name__))
             if self.has_storage:
                 spec = with_standby_log(spec)
+            if self.spec.engine == "native":
+                spec = self.sickness.wrap(spec)
         if service == "router":
             spec = wrap_spec(spec, writer_rotation.__name__)
         return with_busy_switch(spec)

@@ -29,8 +29,10 @@ from tests.chaos.disks import Disk
 from tests.chaos.load import Load, Outcome, Stream
 from tests.chaos.log import Log
 from tests.chaos.network import NetworkFaults
-from tests.chaos.schedule import GREEDY, KILL_ALL, NETWORK_KINDS, WORKER_FROM_ROUTER, Fault
+from tests.chaos.schedule import GREEDY, KILL_ALL, NETWORK_KINDS, SICK_KINDS, WORKER_FROM_ROUTER, Fault
+from tests.chaos.sick_workers import SickWorkers
 from tests.support import busy, hang
+from tests.support.vllm_server import VllmServer
 
 _AIM_TIMEOUT_S = 8.0
 _BACKGROUND_AIM_TIMEOUT_S = 60.0
@@ -104,11 +106,21 @@ class Injection:
 class Injector:
     """Run a schedule.
 
+    Args:
+        servers: With the remote engine, the server of each worker.
+
     Attributes:
-        problems: Crashes that were not injected, unclean exits after SIGTERM, and wrong reactions to network faults.
+        problems: Crashes that were not injected, unclean exits after SIGTERM, and missing or wrong reactions.
     """
 
-    def __init__(self, cluster: ChaosCluster, load: Load, background: BackgroundLoad, log: Log) -> None:
+    def __init__(
+        self,
+        cluster: ChaosCluster,
+        load: Load,
+        background: BackgroundLoad,
+        log: Log,
+        servers: Sequence[VllmServer] = (),
+    ) -> None:
         self.injections: list[Injection] = []
         self.problems: list[str] = []
         self._cluster = cluster
@@ -116,6 +128,7 @@ class Injector:
         self._background = background
         self._announce = log.announce
         self._network = NetworkFaults(cluster, log, self.problems)
+        self._sick_workers = SickWorkers(cluster, load, log, servers, self.problems)
         self._component_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     async def run(self, schedule: Sequence[Fault], deadline: float = math.inf) -> None:
@@ -168,6 +181,9 @@ class Injector:
         elif fault.kind in NETWORK_KINDS:
             injection.recovery_s = await self._break_network(fault)
             injection.healed = time.monotonic() - injection.recovery_s
+        elif fault.kind in SICK_KINDS:
+            injection.healed = await self._sick_workers.inject(fault, injection.streams)
+            injection.recovery_s = time.monotonic() - injection.healed
         else:
             # An outage of etcd takes all of its members.
             outages = [self._break_replica(replica, fault) for replica in self._cluster.named(fault.target)]

@@ -12,6 +12,8 @@ from segue_router.controller.effects import Outcome
 from tests.chaos.batching import BATCHED
 from tests.support.standby_log import OBJECT_COPIED
 
+_QUEUE_FULL = "vllm.exceptions.QueueOverflowError"  # Ends the traceback that vLLM logs when it refuses a stream.
+
 
 class Log:
     """One file with the faults and the output of all processes, in order of time."""
@@ -29,6 +31,8 @@ class Log:
     def write(self, process: str, line: str) -> None:
         if "Traceback (most recent call last)" in line:
             self.tracebacks[process] += 1
+        if _QUEUE_FULL in line:
+            self.tracebacks -= Counter([process])
         if f":{Outcome.HANDED_OVER.value}" in line:
             self.handovers += 1
         if BATCHED in line:

@@ -64,7 +64,7 @@ class NetworkFaults:
         if fault.kind in (ETCD_FROM_PEERS, CATALOG_FROM_ETCD):
             await self._wait_until_catalogs_work()
         replicas = self._cluster.named(fault.target)
-        async for _ in _until(f"{fault.target} has a client"):
+        async for _ in until(f"{fault.target} has a client"):
             clients = {replica: len(self._clients_of(replica)) for replica in replicas}
             if any(clients.values()):
                 break
@@ -99,7 +99,7 @@ class NetworkFaults:
         etcd.isolate(member)
         try:
             moved = await self._wait_until_left(replica, catalogs)
-            async for _ in _until(f"{member.name} has lost its leader"):
+            async for _ in until(f"{member.name} has lost its leader"):
                 if not await member.has_leader():
                     break
             yield f"{moved} had left this {role}"
@@ -119,7 +119,7 @@ class NetworkFaults:
         other, router = sorted(routes, key=routes.__getitem__)
         loss = ("worker unavailable", f"worker={worker.worker_id} ", "reason=silence")
         with self._log.watch(*loss) as reports, self._partition(router, [worker]):
-            async for _ in _until(f"{router.name} has lost {worker.name}, and {other.name} has not"):
+            async for _ in until(f"{router.name} has lost {worker.name}, and {other.name} has not"):
                 if reports[router.name] and await self._cluster.can_route(other, worker):
                     break
             yield f"only {router.name} had lost it, with {routes[router]} routes"
@@ -128,7 +128,7 @@ class NetworkFaults:
     async def _cut_worker_from_catalog(self, worker: Replica) -> AsyncIterator[str]:
         with self._partition(worker, self._cluster.named("catalog")):
             for router in self._cluster.named("router"):
-                async for _ in _until(f"{router.name} keeps {worker.name} although its lease has lapsed"):
+                async for _ in until(f"{router.name} keeps {worker.name} although its lease has lapsed"):
                     pool = await self._pool(router)
                     endpoints = [endpoint for endpoint in pool.endpoints if endpoint.worker == worker.worker_id]
                     if any(endpoint.vanished_ms > _PAST_GRACE_MS and endpoint.active for endpoint in endpoints):
@@ -138,14 +138,14 @@ class NetworkFaults:
     @asynccontextmanager
     async def _drop_connections(self, server: Replica) -> AsyncIterator[str]:
         proxy = self._cluster.proxies[server.name]
-        async for _ in _until(f"{server.name} has a connection"):
+        async for _ in until(f"{server.name} has a connection"):
             if proxy.connections:
                 break
         dropped = proxy.connections
         # These clients have an alternative. Once they have moved, it does not matter when they close the connection.
         clients = self._clients_of(server) if server.component in _CLIENTS else []
         with self._watch_moves_from(server) as moves, proxy.drop_connections():
-            async for _ in _until(f"the clients of {server.name} have given up their silent connections"):
+            async for _ in until(f"the clients of {server.name} have given up their silent connections"):
                 if _have_moved(clients, moves) or not proxy.unnoticed_drops:
                     break
             yield f"its clients had given up {dropped} silent connections"
@@ -162,7 +162,7 @@ class NetworkFaults:
                     self._log.watch(writer_rotation.REPLACED) as replacements,
                     self._log.watch("worker disconnected", f"worker={busiest.worker_id} ") as losses,
                 ):
-                    async for _ in _until(f"{router.name} has replaced {_MIN_REPLACEMENTS} writers"):
+                    async for _ in until(f"{router.name} has replaced {_MIN_REPLACEMENTS} writers"):
                         # A drain ends when its worker's lease lapses, as it does in an overlapping outage of etcd.
                         await _set_other_workers_drained(admin, busiest.worker_id, drained=True)
                         if replacements[router.name] >= _MIN_REPLACEMENTS:
@@ -195,7 +195,7 @@ class NetworkFaults:
     async def _wait_until_left(self, server: Replica, clients: list[Replica]) -> str:
         """Wait until the clients have moved to another server by themselves, and return their names."""
         with self._watch_moves_from(server) as moves:
-            async for _ in _until(f"{_names(clients)} have left {server.name}"):
+            async for _ in until(f"{_names(clients)} have left {server.name}"):
                 if _have_moved(clients, moves):
                     break
         return ", ".join(sorted(moves))
@@ -204,7 +204,7 @@ class NetworkFaults:
         """Wait until the catalogs are over any earlier outage of etcd, which would also cause moves."""
         for catalog in self._cluster.named("catalog"):
             async with self._cluster.open_channel(catalog.address.target, Role.CATALOG) as channel:
-                async for _ in _until(f"{catalog.name} can use etcd"):
+                async for _ in until(f"{catalog.name} can use etcd"):
                     with suppress(grpc.aio.AioRpcError):
                         if await _serves_from_etcd(channel):
                             break
@@ -261,7 +261,8 @@ async def _serves_from_etcd(catalog: grpc.aio.Channel) -> bool:
     return health.status == health_pb2.HealthCheckResponse.SERVING
 
 
-def _until(condition: str) -> AsyncIterator[None]:
+def until(condition: str) -> AsyncIterator[None]:
+    """Poll for as long as the services may take to react to a fault."""
     return poll(condition, _REACTION_TIMEOUT_S, _POLL_INTERVAL_S)
 
 

@@ -11,7 +11,7 @@ from tests.chaos.background import Answer
 from tests.chaos.cluster import GREEDY_TENANT
 from tests.chaos.faults import Injection
 from tests.chaos.load import HUNG_AFTER_S, Outcome, Stream
-from tests.chaos.schedule import GREEDY, KINDS, SPOT_WAVE, STORES, WORKER_FROM_ROUTER, Kind
+from tests.chaos.schedule import COMPUTES_NAN, GREEDY, KINDS, SLOW, SPOT_WAVE, STORES, WORKER_FROM_ROUTER, Kind
 from tests.support.answer_kinds import fits_schema
 
 MIN_COMPLETION = 0.995
@@ -20,6 +20,8 @@ _MUST_SHOW = (
     *(Kind(component, action) for component in ("worker", "router") for action in ("reset", "drop")),
     WORKER_FROM_ROUTER,
     Kind("worker", "hang"),
+    SLOW,
+    COMPUTES_NAN,
     *(Kind("disk", action) for action in ("full", "vanished")),
     GREEDY,
     SPOT_WAVE,
@@ -44,6 +46,7 @@ class Report:
         resumed_features: Counts those that were resumed after their first token.
         unserved: One sentence for each user's request that failed.
         answers: Counts the requests for background responses, by the words of `markdown`.
+        not_accepted: Counts those that got no id, by `Answer.interruption`.
         restored_tokens: By tier.
         checked_tokens: Output tokens that were compared with the reference.
         differing_tokens: Those that the reference would not have chosen, including floating-point ties.
@@ -61,6 +64,7 @@ class Report:
     resumed_features: Counter[str] = field(default_factory=Counter)
     unserved: list[str] = field(default_factory=list)
     answers: Counter[str] = field(default_factory=Counter)
+    not_accepted: Counter[str] = field(default_factory=Counter)
     restored_tokens: Counter[str] = field(default_factory=Counter)
     checked_tokens: int = 0
     differing_tokens: int = 0
@@ -98,7 +102,7 @@ class Report:
 
     def add_answer(self, answer: Answer) -> None:
         if not answer.response:
-            self.answers["not accepted"] += 1
+            self.not_accepted[answer.interruption or answer.error] += 1
             if answer.error:
                 self.problems.append(f"a background request was refused: {answer.error}")
             return
@@ -173,7 +177,8 @@ class Report:
             f"- Background answers: {answers['accepted']:,} accepted ({answers['polled']:,} polled), "
             f"{answers['lost']} lost, {answers['changed']} changed, {answers['resumed']} resumed from their tokens, "
             f"{answers['reconnects']} reconnects, {answers['tokens']:,} tokens; "
-            f"{answers['not accepted']} requests were not accepted",
+            f"{self.not_accepted.total()} requests were not accepted",
+            *(f"- Not accepted: {count} after {cause}" for cause, count in self.not_accepted.most_common()),
             f"- Tokens compared with transformers: {self.checked_tokens:,}, of which {self.differing_tokens} differ",
             *(
                 f"- Answers with {feature}: {count:,} completed, of which {self.resumed_features[feature]} were resumed"

@@ -51,7 +51,17 @@ _SECOND_COMPONENT = {
 NETWORK_KINDS = (*_SECOND_COMPONENT, *DROPS)
 _LASTING_NETWORK_KINDS = (ETCD_FROM_PEERS, CATALOG_FROM_ETCD, WORKER_FROM_ROUTER, WRITER_REPLACEMENT)
 
-KINDS = (*(Kind(component, action) for component, actions in _ACTIONS.items() for action in actions), *NETWORK_KINDS)
+SLOW = Kind("worker", "slow")
+FULL = Kind("worker", "full")
+COMPUTES_NAN = Kind("worker", "computes NaN")
+STORES_NAN = Kind("worker", "stores NaN")
+SICK_KINDS = (SLOW, FULL, COMPUTES_NAN, STORES_NAN)
+
+KINDS = (
+    *(Kind(component, action) for component, actions in _ACTIONS.items() for action in actions),
+    *NETWORK_KINDS,
+    *SICK_KINDS,
+)
 GREEDY = Kind("tenant", "greedy")
 KILL_ALL = Kind("cluster", "SIGKILL")
 SPOT_WAVE = Kind("worker", "wave")
@@ -81,6 +91,8 @@ class Fault:
     @property
     def components(self) -> set[str]:
         """The components that get no other fault meanwhile."""
+        if self.kind in SICK_KINDS:  # A router that restarts forgets its suspensions.
+            return {"worker", "router"}
         return {self.kind.component, _SECOND_COMPONENT.get(self.kind, self.kind.component)}
 
 
@@ -112,4 +124,4 @@ def _has_fixed_replica(kind: Kind) -> bool:
 
 def _lasts(kind: Kind) -> bool:
     is_store_outage = kind.component in STORES and kind.action == "SIGKILL"
-    return is_store_outage or kind.action in _LASTING_ACTIONS or kind in _LASTING_NETWORK_KINDS
+    return is_store_outage or kind.action in _LASTING_ACTIONS or kind in (*_LASTING_NETWORK_KINDS, *SICK_KINDS)

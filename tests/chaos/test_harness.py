@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 from collections import Counter
 from collections.abc import Sequence
@@ -13,6 +14,7 @@ from tests.chaos.background import Answer
 from tests.chaos.cluster import GREEDY_TENANT
 from tests.chaos.faults import Injection
 from tests.chaos.load import Outcome, Stream
+from tests.chaos.log import Log
 from tests.chaos.report import Report
 from tests.chaos.schedule import GREEDY, KINDS, Fault, Kind, make_schedule
 from tests.support.answer_kinds import FORCED_CALL, JSON_ANSWER, PENALTIES
@@ -110,6 +112,14 @@ def test_many_penalized_answers_prove_nothing_unless_one_was_resumed() -> None:
     assert list(report.failures()) == ["none of 100 answers with penalties was resumed"]
 
 
+def test_only_the_traceback_of_a_full_vllm_is_not_counted() -> None:
+    log = Log(io.StringIO(), seed=1)
+    for process, error in (("vllm-0", "vllm.exceptions.QueueOverflowError: busy"), ("vllm-1", "KeyError: 1")):
+        log.write(process, "Traceback (most recent call last):")
+        log.write(process, error)
+    assert dict(log.tracebacks) == {"vllm-1": 1}
+
+
 def test_a_gap_counts_from_the_fault_unless_another_fault_froze_the_stream() -> None:
     kill = replace(KILL, longest_gap_s=None)
     freeze = Injection(fault("router", "SIGSTOP", "router-0", duration_s=10), started=4.0, streams=[])
@@ -151,11 +161,11 @@ def test_a_run_fails(report: Report, reason: str) -> None:
 
 
 def test_background_answers_are_counted_and_a_request_that_was_not_accepted_is_no_loss() -> None:
-    report = GOOD + report_of(answers=[Answer(max_tokens=2)])
+    report = GOOD + report_of(answers=[Answer(max_tokens=2, interruption="ReadTimeout")])
     assert not list(report.failures())
     assert (
         "2 accepted (1 polled), 0 lost, 0 changed, 2 resumed from their tokens, 1 reconnects, 4 tokens; "
-        "1 requests were not accepted"
+        "1 requests were not accepted\n- Not accepted: 1 after ReadTimeout"
     ) in report.markdown()
 
 

@@ -52,8 +52,12 @@ class VllmServer:
 
     def crash_engine(self) -> None:
         """Kill only the engine's process of a server with one rank."""
+        os.kill(self.engine_pid(), signal.SIGKILL)
+
+    def engine_pid(self) -> int:
+        """Return the id of the process that runs the model, in a server with one rank."""
         (core,) = (each for each in self.processes() if "EngineCore" in (each / "cmdline").read_text())
-        os.kill(int(core.name), signal.SIGKILL)
+        return int(core.name)
 
     def processes(self) -> list[Path]:
         """Return the `/proc` folders of the server's processes."""

@@ -12,8 +12,9 @@ import grpc.aio
 import httpx2
 from prometheus_client.parser import text_string_to_metric_families
 
+from segue.continuation.chain import root
 from segue.continuation.layout import restorable_chunks
-from segue.continuation.tenancy import DEFAULT_TENANT, salt
+from segue.continuation.tenancy import DEFAULT_TENANT, owner, salt
 from segue.contracts.v1 import (
     catalog_pb2_grpc,
     chunks_pb2,
@@ -86,7 +87,9 @@ class AdminClient:
             if any(candidate.tier == common_pb2.TIER_GPU for candidate in plan.ranked):
                 return
 
-    async def wait_until_durable(self, tokens: Sequence[int], on_ssd_of: str | None = None) -> None:
+    async def wait_until_durable(
+        self, tokens: Sequence[int], on_ssd_of: str | None = None, prefix_salt: str = ""
+    ) -> None:
         """Wait until the catalog lists the KV cache of `tokens`, rounded down to what the engine can checkpoint.
 
         A tail is a multiple of the model's `tail_tokens`. If that is 16, then 1,100 tokens are stored up to 1,088.
@@ -97,12 +100,16 @@ class AdminClient:
         Args:
             tokens: Tokens that a worker has processed.
             on_ssd_of: Also wait until every chunk is among the newest SSD objects of the worker at this HOST:PORT.
+            prefix_salt: The salt of the chain, if that is not the tenant's own.
         """
         name = registration_pb2.ResolveNameRequest(name=self._model)
         resolved = await self.catalog.ResolveName(name, timeout=_RPC_TIMEOUT_S)
         model = from_proto(Model, resolved.models[0])
         length = len(tokens) - len(tokens) % model.chunking.tail_tokens
-        request = chunks_pb2.LookupRequest(fingerprint=model.fingerprint, tenant_salt=self._salt, tokens=tokens)
+        root_hash = root(model.fingerprint, prefix_salt or self._salt, model.chunking)
+        request = chunks_pb2.LookupRequest(
+            fingerprint=model.fingerprint, owner=owner(self._salt), after=root_hash, tokens=tokens
+        )
 
         async for _ in poll(f"the KV cache of {length} tokens is stored"):
             response = await self.catalog.Lookup(request, timeout=_RPC_TIMEOUT_S)
