@@ -117,7 +117,7 @@ from segue_router.controller.handovers import (
     record_completed_prefetch,
 )
 from segue_router.controller.holds import Holds, wait_end_ms
-from segue_router.controller.nan_prefixes import CachedPrefix, NanPrefixes, with_derived_salt
+from segue_router.controller.nan_prefixes import CachedPrefix, NanPrefixes, Recomputation, with_derived_salt
 from segue_router.controller.offer_windows import OfferWindows
 from segue_router.controller.output import UNBOUND, Output
 from segue_router.controller.quarantine import SUSPECT_RECHECK_MS, Quarantine, prompt_key
@@ -860,9 +860,10 @@ class RouterMachine:
         state.moves.prepared_worker = ""  # Later plans no longer prefer the successor of an earlier handover.
         self._quarantine.clear_suspect(state.prompt_key)
         self._backlog.discard(state.request)
-        if state.nan_prefix is not None:
-            self._nan_prefixes.add(state.nan_prefix, state.request.cache_salt)
-            state.nan_prefix = None
+        if state.recomputation is not None and state.recomputation.process == attempt.process:
+            self._nan_prefixes.add(state.recomputation.prefix, state.request.cache_salt)
+            self._report_success(state, attempt)  # This clears the worker of all requests that the prefix has failed.
+        state.recomputation = None
 
         if not state.request.prefetch:
             delivery = TokensDelivery(
@@ -966,8 +967,10 @@ class RouterMachine:
                 self._begin_transition(state, Trigger.RESULT_FAILED)
                 attempt.store_result(result)
                 state.crashes.broke_off_on = attempt.process
+                self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=False))
                 # NaN in a cached prefix shows in the very first step.
-                if result.has_nan and result.usage.cached_tokens and not delivered_by_attempt:
+                may_be_cache = result.has_nan and result.usage.cached_tokens and not delivered_by_attempt
+                if may_be_cache and not (state.recomputation and state.recomputation.has_own_salt):
                     self._compute_afresh(state, attempt, result)
                 else:
                     self._on_failed(state, attempt, result)
@@ -979,24 +982,23 @@ class RouterMachine:
 
     def _compute_afresh(self, state: RequestState, attempt: Attempt, result: Result) -> None:
         """Retry on the same worker without the cached prefix, which shows whether that was the source of NaN."""
-        rule = retries.CACHE_MAY_HAVE_NAN
-        if state.nan_prefix is None:
-            state.nan_prefix = CachedPrefix.of(state.attempt_request(self._now), result.usage.cached_tokens)
-        else:  # The derived salt had a cached prefix too. That must not go on for ever.
-            rule = replace(rule, counts_as_failure=True)
-        state.request = with_derived_salt(state.request)
-        state.moves.prepared_worker = attempt.candidate.worker
-        self._retry(state, rule, Outcome.FAILED, result.error)
+        if state.recomputation is None:
+            prefix = CachedPrefix.of(state.attempt_request(self._now), result.usage.cached_tokens)
+            state.recomputation = Recomputation(prefix, attempt.process)
+            state.request = with_derived_salt(state.request)
+        else:
+            state.recomputation = Recomputation(state.recomputation.prefix, attempt.process, has_own_salt=True)
+            state.request = with_derived_salt(state.request, label=str(attempt.assignment))
+        self._retry(state, retries.CACHE_MAY_HAVE_NAN, Outcome.FAILED, result.error)
 
     def _on_failed(self, state: RequestState, attempt: Attempt, result: Result) -> None:
         """Retry after a failure for which the worker may be to blame."""
         rule = retries.WORKER_FAILED
-        if state.nan_prefix is not None:  # The attempt has failed without the cache too, so the cache may be good.
-            state.request = replace(state.request, cache_salt=state.nan_prefix.cache_salt)
-            state.nan_prefix = None
+        if state.recomputation is not None:  # The attempt has failed without the cache too, so the cache may be good.
+            state.request = replace(state.request, cache_salt=state.recomputation.prefix.cache_salt)
+            state.recomputation = None
             rule = replace(rule, next_offer=NextOffer.NEW_PLAN)
         state.failures.pause(attempt.process, self._now)
-        self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=False))
         self._retry(state, rule, Outcome.FAILED, result.error or "cancelled by the worker")
 
     def _on_completed(self, state: RequestState, attempt: Attempt, result: Result) -> None:
@@ -1008,7 +1010,7 @@ class RouterMachine:
         self._complete(state, result.finish_reason)
 
     def _report_success(self, state: RequestState, attempt: Attempt) -> None:
-        """Tell routing that the worker is healthy, because the attempt has completed or generated a whole quantum."""
+        """Tell routing that the worker is healthy, for example because the attempt has generated a whole quantum."""
         attempt.success_reported = True
         self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=True))
 
@@ -1222,6 +1224,12 @@ class RouterMachine:
 
         # Find the prompts that may have crashed the worker, before any request is planned again.
         dangerous_prompts = set(event.named_prompts)
+        if event.may_be_kill:  # Such a report can follow a silence, in which a request has moved and got a token.
+            dangerous_prompts -= {
+                state.prompt_key
+                for state in self._requests.values()
+                if state.moves.left_unresponsive_worker and state.phase is Phase.STREAMING
+            }
         for prompt in dangerous_prompts:
             self._quarantine.record_crash(prompt, self._now, may_be_kill=event.may_be_kill)
         if is_lost and not event.draining:

@@ -8,7 +8,8 @@ workers cannot be recalled. The router therefore gives the request another cache
     derived   a        0               a token  It was the cache. Later requests with that prefix get the derived salt.
                                        NaN      It was worker a. The request goes elsewhere with the client's salt.
 
-Every router derives the same salt, so all find the same new chunks, after one failed attempt each.
+Every router derives the same salt, so all find the same new chunks, after one failed attempt each. If those
+chunks give NaN too, a third attempt gets a salt of its own, under which nothing can be cached.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from dataclasses import dataclass, replace
 
 from blake3 import blake3
 
-from segue.protocol.messages import GenerationRequest
+from segue.protocol.messages import GenerationRequest, WorkerProcess
 
 _MAX_PREFIXES = 256
 _COMPARED_TOKENS = 256  # Only a prefix's end is hashed. A false match merely costs one prefill.
@@ -53,9 +54,25 @@ def _digest(request: GenerationRequest, length: int) -> bytes:
     return blake3(request.tokens[max(0, length - _COMPARED_TOKENS) : length].data).digest()
 
 
-def with_derived_salt(request: GenerationRequest) -> GenerationRequest:
-    """Return the request with a cache salt under which it shares no KV cache with its present self."""
-    salt = blake3(request.prefix_salt.encode(), derive_key_context="segue cache salt after NaN").hexdigest()
+@dataclass(frozen=True, slots=True)
+class Recomputation:
+    """A request's attempt to do without a cached prefix that has given NaN.
+
+    Attributes:
+        prefix: The prefix, with the salt to which the request returns if this fails.
+        process: The process that has computed NaN. Only its success shows that the prefix was the cause.
+        has_own_salt: Whether the shared derived salt has given NaN too.
+    """
+
+    prefix: CachedPrefix
+    process: WorkerProcess
+    has_own_salt: bool = False
+
+
+def with_derived_salt(request: GenerationRequest, label: str = "") -> GenerationRequest:
+    """Return the request with a new cache salt, which depends only on its present salts and on `label`."""
+    source = f"{request.prefix_salt} {label}".encode()
+    salt = blake3(source, derive_key_context="segue cache salt after NaN").hexdigest()
     return replace(request, cache_salt=salt)
 
 

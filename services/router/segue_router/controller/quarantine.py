@@ -36,6 +36,8 @@ QUARANTINE_MS = 600_000.0
 MAX_LOST_WORKERS = 5
 SUSPECT_RECHECK_MS = 1_000.0
 """How often a waiting suspect is planned again, to look for a restarted worker."""
+_MAX_REPORTS = 2
+_MAX_REPORTS_IF_MAY_BE_KILL = 3
 _MAX_PROMPTS = 16_384
 
 
@@ -121,7 +123,7 @@ class Quarantine:
         """Record that a crash report has named the prompt. The first report makes it a suspect."""
         is_suspect = self.suspect_since_ms(prompt, now_ms) is not None
         reports = self._suspects[prompt].reports + 1 if is_suspect else 1
-        max_reports = 3 if may_be_kill else 2
+        max_reports = _MAX_REPORTS_IF_MAY_BE_KILL if may_be_kill else _MAX_REPORTS
         if reports >= max_reports or self.remaining_ms(prompt, now_ms):
             self.refuse(prompt, now_ms)
         else:

@@ -38,7 +38,7 @@ from segue.protocol.messages import (
 )
 from segue_router.controller.effects import AttemptRecord, Decision, Outcome, TimerId, TimerKind
 from segue_router.controller.fair_queue import Precedence, SubqueueKey, Waiter, WaitReason
-from segue_router.controller.nan_prefixes import CachedPrefix
+from segue_router.controller.nan_prefixes import Recomputation
 from segue_router.controller.output import Output
 from segue_router.controller.quarantine import CrashHistory
 from segue_router.controller.retries import Failures, NextOffer, RetryRule
@@ -303,7 +303,6 @@ class HandoverHistory:
 
     retry_at_ms: float = 0.0  # The earliest time for its next handover.
     # The successor that has the stream's KV cache, or "" if there is none. Plans prefer it until a new attempt streams.
-    # It can also be the worker that should compute the request afresh.
     prepared_worker: str = ""
     broken_prefetches: int = 0  # Prefetches that failed or lost their worker, which they may have crashed.
     has_switched: bool = False  # Whether any handover has succeeded.
@@ -331,7 +330,7 @@ class RequestState:
     failures: Failures = field(default_factory=Failures)
     crashes: CrashHistory = field(default_factory=CrashHistory)
     moves: HandoverHistory = field(default_factory=HandoverHistory)
-    nan_prefix: CachedPrefix | None = None  # Set while the request is computed afresh, because this prefix gave NaN.
+    recomputation: Recomputation | None = None  # Set from NaN after a cached prefix until a token or a failure.
 
     # A client's stream has `handover` while it is being moved. A prefetch always has `prefetch_for` instead.
     handover: Handover | None = field(default=None, repr=False, compare=False)
@@ -442,6 +441,9 @@ class RequestState:
 
     def attempt_request(self, now_ms: float) -> GenerationRequest:
         """Build the request for a new attempt: delivered tokens are appended, and `max_new_tokens` is reduced."""
+        preferred_worker = self.moves.prepared_worker or self.request.preferred_worker
+        if self.recomputation is not None:
+            preferred_worker = self.recomputation.process.worker
         return replace(
             self.request,
             tokens=self.request.tokens + self.output.tokens,
@@ -449,7 +451,7 @@ class RequestState:
             deadline_ms=max(1, math.ceil(self.deadline.at_ms - now_ms)),
             age_ms=self.request.age_ms + math.ceil(now_ms - self.submitted_ms),
             interrupted=self.interrupted,
-            preferred_worker=self.moves.prepared_worker or self.request.preferred_worker,
+            preferred_worker=preferred_worker,
             refused_by=tuple(self.failures.refusals),
         )
 

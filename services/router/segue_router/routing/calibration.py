@@ -108,7 +108,9 @@ class CostModel:
         latency_ms = {cost.tier: cost.latency_ms for cost in measured_tiers}
         ms_per_byte = {cost.tier: 1 / cost.bytes_per_ms for cost in measured_tiers}
 
-        has_recovered = 2 * min(decode.values(), default=math.inf) < min(self._decode.values(), default=0.0)
+        reported_step_ms = min(decode.values(), default=math.inf)
+        average_step_ms = min(self._decode.values(), default=0.0)
+        has_recovered = reported_step_ms < average_step_ms / 2
         self._reports = 1 if has_recovered else self._reports + 1
         factor = max(SMOOTHING_FACTOR, 1 / self._reports)  # The first reports form a plain mean.
         self._prefill = _blend(self._prefill, prefill, factor)

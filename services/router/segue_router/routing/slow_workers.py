@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from statistics import median_high, median_low
 
 from segue.protocol.messages import TEST_PROMPT_TOKENS
@@ -37,35 +37,48 @@ def check_paces(fleet: Fleet, now_ms: float) -> list[str]:
         if not view.draining and not view.unresponsive:
             by_model[view.heartbeat.models[:1]].append(view)
 
+    suspensions = fleet.suspensions
     to_measure = []
     for views in by_model.values():
-        peers = [view for view in views if view.worker not in fleet.suspensions.slow]
+        peers = [view for view in views if view.worker not in suspensions.slow]
         for view in views:
             if view.pace.slowdown <= SLOW_FACTOR:
                 view.slowed_at_ms = None
             elif view.slowed_at_ms is None:
                 view.slowed_at_ms = now_ms
-            fleet.suspensions.set_slow(view.worker, _is_slow(view, peers, fleet))
-        to_measure += _in_doubt(views, fleet)
+
+            if view.worker in suspensions.slow:
+                suspensions.set_slow(view.worker, _is_still_slow(view, peers))
+            else:
+                suspensions.set_slow(view.worker, _has_become_slow(view, peers))
+        to_measure += _workers_to_measure(views, suspensions.slow)
     return [view.worker for view in to_measure if not view.batch_size]
 
 
-def _is_slow(view: WorkerView, peers: Sequence[WorkerView], fleet: Fleet) -> bool:
-    if view.worker in fleet.suspensions.slow:
-        # What has slowed all workers since, such as other clients of their servers, must not keep this one out.
-        common_slowdown = median_low([peer.pace.slowdown for peer in peers] or [1.0])
-        return view.pace.slowdown >= RECOVERED_FACTOR * common_slowdown
-
+def _has_become_slow(view: WorkerView, peers: Sequence[WorkerView]) -> bool:
     if view.slowed_at_ms is None:
         return False
     others_ms = [peer.pace.step_ms for peer in peers if peer is not view and peer.timed_at_ms >= view.slowed_at_ms]
     return bool(others_ms) and view.pace.step_ms > SLOW_FACTOR * median_high(others_ms)
 
 
-def _in_doubt(views: Sequence[WorkerView], fleet: Fleet) -> list[WorkerView]:
+def _is_still_slow(view: WorkerView, peers: Sequence[WorkerView]) -> bool:
+    if not peers:
+        return False
+    # What has slowed all workers since, such as other clients of their servers, must not keep this one out.
+    if view.pace.slowdown >= RECOVERED_FACTOR * median_low(max(1.0, peer.pace.slowdown) for peer in peers):
+        return True
+
+    # The slowdown flatters a test prompt if the worker has only had large batches, so compare single sequences too.
+    step_ms = view.costs.decode_step_ms(1)
+    peers_step_ms = median_high(peer.costs.decode_step_ms(1) for peer in peers)
+    return step_ms > SLOW_FACTOR * max(view.costs.shortest_step_ms, peers_step_ms)
+
+
+def _workers_to_measure(views: Sequence[WorkerView], slow: Collection[str]) -> list[WorkerView]:
     """Return the workers of one model that look slow, and those whose pace is needed to judge another."""
-    undecided = [view for view in views if view.worker not in fleet.suspensions.slow]
-    needed_since_ms = max((view.slowed_at_ms for view in undecided if view.slowed_at_ms is not None), default=-math.inf)
+    slowed_at_ms = [view.slowed_at_ms for view in views if view.slowed_at_ms is not None and view.worker not in slow]
+    needed_since_ms = max(slowed_at_ms, default=-math.inf)
     max_step_ms = (1 + DEVICE_TOLERANCE) * median_low(view.costs.decode_step_ms(1) for view in views)
     max_prefill_rate = (1 + DEVICE_TOLERANCE) * median_low(map(_prefill_rate, views))
     return [

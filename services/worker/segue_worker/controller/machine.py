@@ -478,8 +478,9 @@ class WorkerMachine:
             self._reserve_within_headroom(state, event)
             return
 
-        # A full queue is the only refusal that preempting other assignments can overcome.
-        is_full = refusal.reason is DeclineReason.QUEUE_FULL
+        # Preempting other assignments can overcome only the worker's own limit. A remote server may be full of prompt
+        # tokens or of other clients' requests, and one request would then preempt all streams in turn.
+        is_full = refusal.reason is DeclineReason.QUEUE_FULL and len(self._assignments) >= self.config.max_requests
         victims = self._victims(state, Resource.ASSIGNMENTS, shortfall=1) if is_full else []
         if victims:
             self._add(state, Phase.CLAIMING)
@@ -857,7 +858,7 @@ class WorkerMachine:
             available_tokens: float = 0  # Without a free place, a starved request cannot use any KV cache.
             # Unlike `len(self._assignments)`, this omits the closed assignments, whose places are about to come free,
             # and those in RESERVING.
-            if len(self._shares) + len(self._claims) < self._places(self._now):
+            if len(self._shares) + len(self._claims) < self.config.max_requests:
                 self._pending_releases.expire(self._assignments.keys(), self._now)
                 available_tokens = self._available_tokens(pages) + self._pending_releases.tokens()
             still_starved = self._starvation.unmet(available_tokens, self._now)

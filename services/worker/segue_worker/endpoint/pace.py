@@ -60,12 +60,14 @@ class _Totals:
 class _Job:
     request: GenerationRequest
     context_tokens: int = 0  # Its input and output, once it decodes.
+    merges_steps: bool = False
 
     @property
     def follows_steps(self) -> bool:
         """Whether it gets tokens in every step. A grammar can delay them, and so can a resumed presence penalty."""
         sampling = self.request.sampling
-        return not sampling.grammar and not (sampling.presence_penalty and self.request.resumed)
+        may_be_delayed = sampling.grammar or (sampling.presence_penalty and self.request.resumed)
+        return not may_be_delayed and not self.merges_steps
 
 
 class PaceMeter:
@@ -109,6 +111,7 @@ class PaceMeter:
                 self._on_tokens(event, now_ms, may_begin_step=not has_prefill)
             elif isinstance(event, JobStarted):
                 self._prefilling.add(event.assignment)
+                self._jobs[event.assignment].merges_steps = event.merges_steps
             elif isinstance(event, PrefillFinished):
                 self._on_prefill_finished(event.assignment)
             elif isinstance(event, JobEnded):
@@ -166,11 +169,11 @@ class PaceMeter:
         self._sampled_at_ms = now_ms
         self._slowdowns.append(self._slowdown(sample))
 
-        # After a stall of this process, tokens arrive in a burst. The fastest of three samples is thus never learned.
+        # After a stall of this process, tokens arrive in a burst. So only the slowest of three samples is learned.
         if len(self._latest) == self._latest.maxlen:
-            _, middle, _ = sorted(self._latest, key=lambda each: (self._slowdown(each), each.step_ms))
-            if self._slowdown(middle) < _BASELINE_RATIO:
-                self._baselines.append(middle)
+            slowest = max(self._latest, key=lambda each: (self._slowdown(each), each.step_ms))
+            if self._slowdown(slowest) < _BASELINE_RATIO:
+                self._baselines.append(slowest)
 
     def _slowdown(self, sample: _Sample) -> float:
         """Return a sample's time divided by the most that the baselines allow, or 0 without any baseline."""

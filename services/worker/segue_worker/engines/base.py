@@ -269,6 +269,7 @@ class JobStarted:
 
     assignment: AssignmentId
     cached_tokens: int
+    merges_steps: bool = False  # Whether each of the job's `TokensGenerated` will have the tokens of several steps.
 
 
 @dataclass(frozen=True, slots=True)

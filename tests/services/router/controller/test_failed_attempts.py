@@ -183,13 +183,24 @@ def after_nan_from_the_cache() -> Driver:
     return driver
 
 
-def test_nan_from_a_cached_prefix_is_computed_afresh_on_the_same_worker_without_blame() -> None:
+def test_nan_from_a_cached_prefix_is_computed_afresh_on_the_same_worker_and_clears_it() -> None:
     driver = after_nan_from_the_cache()
     planned = driver.last(effects.PlanRequested)
     assert (planned.request.preferred_worker, planned.avoid) == ("a", ())
     driver.plan(candidate_on("a"))
     assert driver.offer.request.cache_salt == planned.request.cache_salt != ""
-    assert not blamed(driver)
+    driver.delta(tokens=[7])
+    assert driver.last(AttemptJudged) == AttemptJudged(
+        driver.offer.assignment, driver.offer.request.tenant, completed=True
+    )
+
+
+def test_success_on_another_worker_neither_clears_the_first_nor_condemns_the_prefix() -> None:
+    driver = after_nan_from_the_cache()
+    run_on(driver, "b")
+    driver.delta(tokens=[7])
+    assert [judged.completed for judged in driver.all(AttemptJudged)] == [False]
+    assert salt_for(driver, question("later")) == ""
 
 
 def test_later_requests_with_the_prefix_get_the_salt_that_has_succeeded() -> None:
@@ -220,7 +231,7 @@ def test_a_worker_that_computes_nan_without_the_cache_is_blamed_and_the_cache_st
     driver = after_nan_from_the_cache()
     run_on(driver, "a")
     end(driver, ResultStatus.FAILED, has_nan=True)
-    assert len(blamed(driver)) == 1
+    assert driver.last(effects.PlanRequested).avoid == ("a",)
     run_on(driver, "b")
     assert driver.offer.request.cache_salt == ""
     driver.delta(tokens=[7])
@@ -247,9 +258,29 @@ def test_nan_after_a_token_is_not_blamed_on_the_cache() -> None:
     assert (planned_salt(driver), len(blamed(driver))) == ("", 1)
 
 
+def test_a_request_leaves_a_worker_that_computes_nan_under_three_salts() -> None:
+    driver = after_nan_from_the_cache()
+    for _ in range(2):
+        run_on(driver, "a")
+        end(driver, ResultStatus.FAILED, has_nan=True, cached=512)
+    assert len({sent.offer.request.cache_salt for sent in driver.all(effects.SendOffer)}) == 3
+    planned = driver.last(effects.PlanRequested)
+    assert (planned.request.cache_salt, planned.request.preferred_worker, planned.avoid) == ("", "", ("a",))
+
+
+def test_a_bad_copy_under_the_derived_salt_is_passed_over_too() -> None:
+    driver = after_nan_from_the_cache()
+    run_on(driver, "a")
+    end(driver, ResultStatus.FAILED, has_nan=True, cached=512)
+    own_salt = planned_salt(driver)
+    run_on(driver, "a")
+    driver.delta(tokens=[7])
+    assert salt_for(driver, question("later")) == own_salt
+
+
 def test_a_prompt_that_gives_nan_under_every_salt_fails() -> None:
     driver = after_nan_from_the_cache()
-    for _ in range(MAX_ATTEMPTS):
+    for _ in range(3 * MAX_ATTEMPTS - 1):
         run_on(driver, "a")
         end(driver, ResultStatus.FAILED, has_nan=True, cached=512)
     assert isinstance(driver.terminal, ErrorDelivery)

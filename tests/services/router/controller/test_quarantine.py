@@ -14,12 +14,14 @@ from segue.protocol.messages import (
     ResultStatus,
     StatusCode,
     Submission,
+    WorkerProcess,
 )
 from segue_router.controller import effects, events
 from segue_router.controller.fair_queue import WaitReason
 from segue_router.controller.quarantine import MAX_LOST_WORKERS, QUARANTINE_MS, prompt_key
 from segue_router.controller.state import Phase
 from segue_router.routing.discovery import Loss, WorkerUnavailable
+from segue_router.routing.fleet import LeavingWorkers
 from segue_router.routing.plan import ObstacleKind
 from segue_router.routing.suspects import Suspect
 from tests.libs.protocol.builders import request
@@ -237,3 +239,14 @@ def test_only_the_third_report_quarantines_a_prompt_if_a_kill_looks_like_a_crash
         driver.feed(WorkerUnavailable(worker, epoch=1, loss=Loss.ENGINE, named_prompts=named, may_be_kill=True))
         statuses.append(status_of(driver))
     assert statuses == ["suspect", "suspect", "quarantined", "quarantined"]
+
+
+@pytest.mark.parametrize(("tokens", "status"), [(0, "suspect"), (1, "ordinary")])
+def test_a_late_report_spares_a_prompt_that_has_moved_and_got_a_token(tokens: int, status: str) -> None:
+    driver = started()
+    run(driver, "a")
+    silent = (WorkerProcess("a", 1),)
+    driver.feed(LeavingWorkers(unresponsive=silent, staying_workers=1, engine_expired=silent))
+    run(driver, "b", tokens=tokens)
+    driver.feed(WorkerUnavailable("a", 1, Loss.ENGINE, named_prompts=(prompt_key(POISON),), may_be_kill=True))
+    assert status_of(driver) == status

@@ -67,6 +67,15 @@ def test_a_slow_worker_loses_its_streams_and_gets_no_request_until_it_has_recove
     assert not site.fleet.leaving().processes
 
 
+@pytest.mark.parametrize(("earlier_step_ms", "suspended"), [(20.0, ["w0"]), (100.0, [])], ids=["sick", "small GPU"])
+def test_a_test_prompt_is_also_compared_with_single_sequences(earlier_step_ms: float, suspended: list[str]) -> None:
+    site = Site(SLOW, HEALTHY)
+    site.reports["w0"]["decode"] = (DecodeCost(8, earlier_step_ms),)
+    assert site.run() == ["w0"]
+    site.reports["w0"] = {"pace": Pace(step_ms=100, slowdown=1.25), "decode": (DecodeCost(1, 100.0),)}
+    assert site.run() == suspended
+
+
 def test_a_completed_answer_does_not_end_the_suspension() -> None:
     site = Site(SLOW, HEALTHY)
     site.run()

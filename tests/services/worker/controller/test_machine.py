@@ -436,6 +436,13 @@ def test_a_worker_whose_engine_is_full_takes_a_request_only_when_another_ends() 
     assert declined(driver.offer(make_offer("too many"))).reason is DeclineReason.QUEUE_FULL
 
 
+def test_no_stream_is_preempted_for_a_place_in_a_full_server() -> None:
+    driver = after_a_full_engine(running=6)
+    offer = make_offer("other")
+    offer = replace(offer, request=replace(offer.request, tenant="another tenant"))
+    assert declined(driver.offer(offer)).reason is DeclineReason.QUEUE_FULL
+
+
 @pytest.mark.parametrize(("waited_s", "regained"), [(0.9, 0), (1, 1), (3, 7), (86_400, WorkerConfig().max_requests)])
 def test_a_worker_regains_its_places_after_other_clients_have_filled_its_server(waited_s: float, regained: int) -> None:
     driver = after_a_full_engine(running=0)

@@ -83,7 +83,7 @@ def test_a_slowdown_shows_after_eight_seconds_and_ends_likewise() -> None:
     engine.run(200, seconds=3)
     assert engine.pace.slowdown == pytest.approx(10, rel=0.15)
     engine.run(200, seconds=60)
-    assert engine.pace.slowdown > 8  # The slow steps have not become the norm.
+    assert engine.pace.slowdown > 7  # The slow steps have not become the norm. The contexts have grown by a quarter.
     engine.run(20, seconds=9)
     assert engine.pace.slowdown == 1
 
@@ -139,10 +139,22 @@ def test_a_slow_grammar_is_not_blamed_on_the_engine() -> None:
     assert engine.pace.slowdown == 1
 
 
-def test_the_burst_after_a_stall_does_not_make_ordinary_steps_look_slow() -> None:
+def test_a_stream_whose_events_merge_several_steps_is_not_timed() -> None:
     engine = healthy()
-    engine.run(10_000, seconds=10)
-    engine.run(0.1, seconds=0.05)  # The 500 steps that the server has taken meanwhile.
+    engine.end_streams()
+    merged = engine.submit(request("r"))
+    engine.emit(JobStarted(merged, 0, merges_steps=True), PrefillFinished(merged, 1))
+    engine.streams.append(merged)
+    engine.run(120, seconds=60, tokens_per_step=6)
+    assert engine.pace.slowdown == 1
+
+
+def test_the_bursts_after_stalls_do_not_make_ordinary_steps_look_slow() -> None:
+    engine = healthy()
+    for _ in range(5):
+        engine.run(10_000, seconds=10)
+        engine.run(0.1, seconds=0.05)  # The 500 steps that the server has taken meanwhile.
+        engine.run(20, seconds=1)
     engine.run(20, seconds=30)
     assert engine.pace.slowdown == 1
 

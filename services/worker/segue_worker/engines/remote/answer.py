@@ -149,7 +149,7 @@ class Answer:
         self._job = job
         self._rank = rank
         self._salt_suffix = salt_suffix
-        self._stream_interval = stream_interval
+        self.stream_interval = stream_interval
         self._on_started: Callable[[], None] = lambda: None
         self._on_tokens: Callable[[CompletionEvent], None] = lambda _: None
         self._grammar: Grammar | None = None
@@ -302,8 +302,8 @@ class Answer:
         # If a check can end the request at any token, the later tokens of the same event would be wasted work.
         is_resumed_grammar = self._grammar is not None and remainder.resumed
         may_be_aborted = is_resumed_grammar or repeat_finder is not None
-        if self._stream_interval > 1 and not may_be_aborted:
-            body["stream_interval"] = self._stream_interval
+        if self.stream_interval > 1 and not may_be_aborted:
+            body["stream_interval"] = self.stream_interval
         return _Completion(remainder, body, repeat_finder)
 
     async def _restricted(self, completion: _Completion, restrict: Callable[..., Json]) -> _Completion:

@@ -413,7 +413,8 @@ class RemoteEngine:
         if job.fingerprint in self._model_list.missing:  # Its name may now stand for other weights.
             return JobEnded(job.assignment, error="the server no longer has this model or adapter")
 
-        on_started = partial(self._emit, JobStarted(job.assignment, job.expected_cached_tokens))
+        started = JobStarted(job.assignment, job.expected_cached_tokens, merges_steps=answer.stream_interval > 1)
+        on_started = partial(self._emit, started)
         try:
             reason = await answer.generate(on_started, partial(self._on_tokens, job, rank, answer))
         except InvalidJobError as error:
