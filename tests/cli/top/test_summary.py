@@ -50,7 +50,11 @@ def test_workers_show_their_state_queue_and_kv_usage() -> None:
     assert lines[1:3] == ["workers 1 of 3 ready", "queue 3 running, 2 waiting on workers, 4 waiting in this router"]
     assert "--catalog HOST:PORT" in lines[3]
     # Of 5 accepted requests, 2 wait and 3 run. Of 100 pages, 50 are free, 20 are cached and 30 are in use.
-    assert lines[-3:] == ["busy ready 3/8 2 1,250 200 (10x) ███▒▒····· 30% 20%", "drained draining", "[silent] unreachable"]
+    assert lines[-3:] == [
+        "busy ready 3/8 2 1,250 200 (10x) ███▒▒····· 30% 20%",
+        "drained draining",
+        "[silent] unreachable",
+    ]
 
 
 def test_hit_rate_and_ttft_count_each_request_once() -> None:
