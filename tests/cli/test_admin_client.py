@@ -29,7 +29,7 @@ def on_ssd(*groups: OpaqueGroup) -> worker_pb2.DescribeResponse:
 # The state reaches the bucket at the second lookup, and the worker's SSD at the third.
 @pytest.mark.parametrize(("worker", "lookups"), [(None, 2), ("worker:7000", 3)])
 async def test_a_hybrid_is_durable_with_the_state_at_its_last_chunk_and_no_tail(worker, lookups, monkeypatch) -> None:
-    model = registration_pb2.Model(chunk_tokens=CHUNK)
+    model = registration_pb2.Model(fingerprint="ab" * 32, chunk_tokens=CHUNK)
     for group in (FULL, STATE):
         model.groups.add(name=group.name, window=group.window, page_tokens=PAGE, page_bytes=group.page_bytes)
     admin = AdminClient(Mock(tenant_secret="00" * 32, router_targets=["router"]), "model")
