@@ -4,7 +4,7 @@ Each layer has a key tensor (after RoPE) and a value tensor of shape `[pages, pa
 layers of a layer group use the same page ids.
 
 A group's tensors are slices of one allocation, in the order of a stored object, so that one indexed copy moves a whole
-chunk. They start as zeros, because a NaN in an unused slot would pass through the attention mask.
+chunk.
 """
 
 from __future__ import annotations
@@ -106,17 +106,11 @@ class KVCache:
             # The job may be cancelled before its first step, and its pages must then be safe to reuse on other streams.
             torch.cuda.current_stream(self.device).synchronize()
 
-    def zero(self, group: str, table: Sequence[int], start: int, end: int) -> None:
-        """Zero a sequence's positions [start, end) in every layer of a group, and wait for the device to finish.
-
-        `table` is the sequence's page table in that group.
-        """
-        positions = range(start, end)
-        pages = [table[position // self.page_size] for position in positions]
-        slots = [position % self.page_size for position in positions]
-        self.groups[group][:, pages, slots] = 0
-        if self.device.type == "cuda":
-            torch.cuda.current_stream(self.device).synchronize()
+    def zero_rest_of_page(self, group: str, table: Sequence[int], end: int) -> None:
+        """Zero the slots from position `end` to the end of its page, in every layer of a group, without waiting."""
+        index, slot = divmod(end, self.page_size)
+        if slot:
+            self.groups[group][:, table[index], slot:] = 0
 
     def check_range(self, group: str, pages: Sequence[int], num_tokens: int) -> None:
         """Raise `ValueError` unless the page ids exist and the tokens fit into those pages."""

@@ -387,16 +387,6 @@ class DeviceLoop:
         self._remove(job.assignment)
         return JobEnded.from_error(job.assignment, error)
 
-    def _remove_after_nan(self, lane: Lane, span: TokenSpan) -> JobEnded:
-        """Zero the KV cache that the span has written, and fail its job.
-
-        Attention reads whole pages and multiplies their unused slots by zero. NaN times zero is NaN, so a value that
-        stayed in a page would spread to the page's next user.
-        """
-        for group in self._kv.layout.groups:
-            self._kv.zero(group.name, lane.job.pages.tables[group.name], span.start, span.end)
-        return self._remove_failed(lane.job, NotFiniteError(NAN_ERROR))
-
     def _remove(self, assignment: AssignmentId) -> None:
         with self._lock:
             self._lanes = {index: lane for index, lane in self._lanes.items() if lane.job.assignment != assignment}
@@ -469,6 +459,12 @@ class DeviceLoop:
             stop = math.ceil(span.end / page_size)
             self._kv.check_range(group.name, table[first:stop], span.end - first * page_size)
             self._device_tables.upload(lane.index, group.name, table)
+
+        # Attention multiplies the unused slots of the last page by zero. NaN from its previous user would spread.
+        enters_page = (span.end - 1) // page_size != (span.start - 1) // page_size
+        if enters_page or not lane.has_started:
+            for group in self._kv.layout.groups:
+                self._kv.zero_rest_of_page(group.name, lane.job.pages.tables[group.name], span.end)
         lane.uploaded_end = max_end  # This also makes `lane.has_started` true.
         return span
 
@@ -491,7 +487,7 @@ class DeviceLoop:
         for span, output in zip(spans, outputs, strict=True):
             lane = self._lanes[span.lane]
             if output.has_nan:
-                events.append(self._remove_after_nan(lane, span))
+                events.append(self._remove_failed(lane.job, NotFiniteError(NAN_ERROR)))
                 continue
             lane.computed = span.end
             if output.logits is not None:

@@ -293,10 +293,19 @@ def test_nan_logits_fail_only_their_job(tiny: ModelPair, harness: Harness) -> No
     assert harness.ended("healthy").finish_reason
 
 
+def test_nan_that_an_earlier_user_left_in_a_page_fails_no_job(tiny: ModelPair, harness: Harness) -> None:
+    for tensors in harness.kv.groups.values():
+        tensors.fill_(torch.nan)
+    # The shorter job's context is padded to the longer one's.
+    for name, length in (("short", 70), ("long", 100)):
+        harness.loop.submit(harness.job(name, tiny.prompt(length, seed=11), 3 * PAGE))
+    for name in ("short", "long"):
+        harness.finish(name)
+        assert harness.ended(name).finish_reason
+
+
 @pytest.mark.parametrize(("position", "sound_steps"), [(70, [64]), (140, [64, 128])], ids=["mid-prefill", "last step"])
-def test_a_step_with_nan_is_not_cached_and_leaves_no_nan_in_its_pages(
-    folders: dict[str, Path], position: int, sound_steps: list[int]
-) -> None:
+def test_a_step_with_nan_is_not_cached(folders: dict[str, Path], position: int, sound_steps: list[int]) -> None:
     pair = ModelPair.load(folders["llama"])
     poison = 5
     embedding = next(module for module in pair.model.body.modules() if isinstance(module, torch.nn.Embedding))
@@ -311,7 +320,6 @@ def test_a_step_with_nan_is_not_cached_and_leaves_no_nan_in_its_pages(
         harness.finish("poisoned")
         assert harness.ended("poisoned") == JobEnded("poisoned", error=NAN_ERROR)
         assert job.pages.ends == sound_steps
-        assert not any(tensors.isnan().any() for tensors in harness.kv.groups.values())
 
 
 def test_a_forward_pass_error_fails_only_its_batch(
