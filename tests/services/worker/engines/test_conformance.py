@@ -33,6 +33,7 @@ from segue_worker.engines.echo.engine import EchoEngine
 from segue_worker.engines.native.factory import allocate_kv_cache, build_native_engine
 from segue_worker.engines.native.model.load import load
 from segue_worker.engines.vllm.engine import VllmEngine
+from segue_worker.engines.warm_up import build_test_prompt
 from segue_worker.models.tiny import write_tiny
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import NEW_TOKENS, Driver, prompt
@@ -119,6 +120,25 @@ async def test_warm_up_provides_costs_and_leaves_nothing_behind(driver: Driver) 
     restoring = driver.reserve(tokens, chain=stored_chain(driver.info.model, tokens[:256]))
     assert engine.queue_ms() > 0
     await driver.finish(driver.submit(restoring))
+
+
+async def test_a_test_prompt_replaces_the_costs_and_leaves_nothing_behind(driver: Driver) -> None:
+    engine = driver.engine
+    await engine.warm_up()
+    before = engine.stats()
+    request = build_test_prompt(max_tokens=1_024, vocab=driver.info.model.vocab_size)
+
+    engine.forget_costs()
+    run = driver.submit(driver.reserve(request.tokens, request.max_new_tokens, tenant_salt=request.tenant_salt))
+    engine.purge(owner(request.tenant_salt))
+    await driver.finish(run)
+
+    assert len(run.tokens) == request.max_new_tokens
+    assert not run.ranges and not engine.residency_since(None).added
+    assert engine.stats().prefilled_tokens == before.prefilled_tokens
+    assert engine.prefill_costs()
+    if not isinstance(engine, EchoEngine):  # Its costs are configured.
+        assert [cost.lanes for cost in engine.decode_costs()] == [1]
 
 
 async def test_events_follow_the_documented_order(driver: Driver) -> None:
