@@ -111,7 +111,7 @@ class SickWorkers:
             stop_asking.set()
 
             server = self._servers.get(worker.name)
-            slowness = _throttled(server.engine_pid()) if server else self._sick(worker, Sickness.SLOW)
+            slowness = throttled(server.engine_pid()) if server else self._sick(worker, Sickness.SLOW)
             with self._log.watch("it has become slow", f"worker={worker.worker_id} ") as suspensions, slowness:
                 async for _ in until(f"a router has suspended {worker.name} as slow"):
                     if suspensions:
@@ -263,7 +263,7 @@ async def _repeating(work: Callable[[], Awaitable[None]], count: int) -> AsyncIt
 
 
 @contextmanager
-def _throttled(pid: int) -> Iterator[None]:
+def throttled(pid: int) -> Iterator[None]:
     """Give a process a tenth of the CPU time that it gets in the first second, which on a busy machine is not a core.
 
     A thread stops and continues the process, because the event loop is not punctual.

@@ -12,14 +12,20 @@ from pathlib import Path
 import pytest
 
 from segue.contracts.v1 import router_pb2
-from segue_cli.demo.admin_client import read_metric
+from segue_cli.demo.admin_client import describe, read_metric
 from segue_cli.embedded.polling import poll
 from segue_cli.exactness import Generation, ReferenceModel
+from tests.chaos.sick_workers import throttled
 from tests.e2e.support import TIMEOUT_S, deploy_tiny, print_log, random_prompt, run_segue, withhold
-from tests.support.deployment import Deployment
+from tests.e2e.test_remote_faults import Traffic, in_front_of, steady_arrivals
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment
+from tests.support.engines import VLLM_032_V1
 from tests.support.output_gate import OutputGate
+from tests.support.polling import until
+from tests.support.random_models import write_model_with_vocabulary
 from tests.support.sickness import Sickness, SicknessSwitch
 from tests.support.streams import RecordedStream, record_stream
+from tests.support.vllm_server import vllm_servers
 
 pytestmark = pytest.mark.slow
 
@@ -153,3 +159,41 @@ async def test_a_worker_that_has_always_been_slow_is_not_suspended(tmp_path: Pat
         assert "worker-1" in workers
         assert [attempt["worker"] for attempt in stream.served["attempt_details"]] == [SLOW]
         assert not any("worker suspended" in line for line in log)
+
+
+@pytest.mark.vllm
+@pytest.mark.timeout(1_800)
+async def test_an_answer_leaves_a_vllm_server_that_has_become_slow(tmp_path: Path) -> None:
+    folder = write_model_with_vocabulary(tmp_path, 2_048)
+    async with (
+        vllm_servers(VLLM_032_V1, folder, 2, sink=print_log) as servers,
+        in_front_of(folder, [server.url for server in servers], RELAXED_ROUTER_SETTINGS) as front,
+    ):
+        deployment = front.deployment
+        worker = deployment.cluster.workers[SLOW]
+        long_answer = Traffic()
+        await withhold(deployment, "worker-1")
+        streaming = asyncio.create_task(long_answer.send(deployment, max_tokens=3_000))
+        await until(lambda: long_answer.streaming, timeout_s=TIMEOUT_S)
+        (request_id,) = long_answer.streaming
+        await withhold(deployment, "worker-1", resume=True)
+
+        async with steady_arrivals(front, max_tokens=2):
+            healthy_steps_ms = {0.0}
+            async for _ in poll("the worker has four samples of its usual pace"):
+                healthy_steps_ms.add((await describe(worker.target)).observation.pace.step_ms)
+                if len(healthy_steps_ms) > 4:
+                    break
+
+            with throttled(servers[0].engine_pid()):
+                slowed_at = time.monotonic()
+                await wait_for_suspended(deployment, [SLOW])
+                async for _ in poll("the answer has left the slow server"):
+                    status = await describe(worker.target)
+                    if all(assignment.request_id != request_id for assignment in status.assignments):
+                        break
+                slowdown = status.observation.pace.slowdown
+                print(f"moved after {time.monotonic() - slowed_at:.0f} s, at a slowdown of {slowdown:.0f}")
+            await streaming
+            await wait_for_suspended(deployment, [])
+        assert long_answer.moved

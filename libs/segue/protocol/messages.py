@@ -786,7 +786,9 @@ TEST_PROMPT_TOKENS = 512
 
 @dataclass(frozen=True, slots=True)
 class MeasureRequest:
-    """Asks an idle worker to run a test prompt, which replaces its pace and its costs."""
+    """Asks a worker to run a test prompt, which gives it a new pace."""
+
+    replaces_costs: bool = False  # The test should replace the costs too, and so needs a worker that has been idle.
 
 
 @dataclass(frozen=True, slots=True)

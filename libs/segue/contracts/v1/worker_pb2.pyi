@@ -335,8 +335,10 @@ class Pace(_message.Message):
     def __init__(self, step_ms: _Optional[float] = ..., slowdown: _Optional[float] = ..., age_ms: _Optional[float] = ...) -> None: ...
 
 class MeasureRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("replaces_costs",)
+    REPLACES_COSTS_FIELD_NUMBER: _ClassVar[int]
+    replaces_costs: bool
+    def __init__(self, replaces_costs: _Optional[bool] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
     __slots__ = ()

@@ -8,20 +8,19 @@ load. A worker is slow if it fails both comparisons, because each alone has inno
     workers on one busy host, or busy servers    slower           alike
     a sick worker                                slower           slower
 
-Peers are the other workers of its base model. Only their steps since it slowed down count.
+Peers are the other workers of its base model. Only their steps since it slowed down count. If none has any, because
+they are idle or have only short answers, the router asks them to run a test prompt.
 
-An idle worker takes no steps, and it stays idle if its last ones were slow. The router therefore asks it to run a test
-prompt, which replaces its pace and its costs.
+A worker also stays idle if its last steps were slow. It is asked for a test prompt too, which replaces its costs.
 """
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from statistics import median_high, median_low
 
-from segue.protocol.messages import TEST_PROMPT_TOKENS
+from segue.protocol.messages import TEST_PROMPT_TOKENS, MeasureRequest
 from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.score import DEVICE_TOLERANCE
 
@@ -30,15 +29,15 @@ RECOVERED_FACTOR = 2.0
 """A slow worker has recovered below this. Its streams would otherwise move again and again at a slowdown near 4."""
 
 
-def check_paces(fleet: Fleet, now_ms: float) -> list[str]:
-    """Tell the fleet's suspensions which workers are slow, and return the idle workers to measure again."""
+def check_paces(fleet: Fleet, now_ms: float) -> dict[str, MeasureRequest]:
+    """Tell the fleet's suspensions which workers are slow, and return the request for each worker to measure."""
     by_model: defaultdict[Sequence[str], list[WorkerView]] = defaultdict(list)
     for view in fleet.views().values():
         if not view.draining and not view.unresponsive:
             by_model[view.heartbeat.models[:1]].append(view)
 
     suspensions = fleet.suspensions
-    to_measure = []
+    to_measure = {}
     for views in by_model.values():
         peers = [view for view in views if view.worker not in suspensions.slow]
         for view in views:
@@ -49,17 +48,17 @@ def check_paces(fleet: Fleet, now_ms: float) -> list[str]:
 
             if view.worker in suspensions.slow:
                 suspensions.set_slow(view.worker, _is_still_slow(view, peers))
-            else:
-                suspensions.set_slow(view.worker, _has_become_slow(view, peers))
-        to_measure += _workers_to_measure(views, suspensions.slow)
-    return [view.worker for view in to_measure if not view.batch_size]
+            elif view.slowed_at_ms is not None:
+                others = [peer for peer in peers if peer is not view]
+                steps_ms = [peer.pace.step_ms for peer in others if peer.timed_at_ms >= view.slowed_at_ms]
+                if steps_ms:
+                    suspensions.set_slow(view.worker, view.pace.step_ms > SLOW_FACTOR * median_high(steps_ms))
+                else:
+                    to_measure |= {peer.worker: MeasureRequest() for peer in others}
 
-
-def _has_become_slow(view: WorkerView, peers: Sequence[WorkerView]) -> bool:
-    if view.slowed_at_ms is None:
-        return False
-    others_ms = [peer.pace.step_ms for peer in peers if peer is not view and peer.timed_at_ms >= view.slowed_at_ms]
-    return bool(others_ms) and view.pace.step_ms > SLOW_FACTOR * median_high(others_ms)
+        for view in _workers_with_high_costs(views):
+            to_measure.setdefault(view.worker, MeasureRequest(replaces_costs=True))
+    return to_measure
 
 
 def _is_still_slow(view: WorkerView, peers: Sequence[WorkerView]) -> bool:
@@ -75,19 +74,17 @@ def _is_still_slow(view: WorkerView, peers: Sequence[WorkerView]) -> bool:
     return step_ms > SLOW_FACTOR * max(view.costs.shortest_step_ms, peers_step_ms)
 
 
-def _workers_to_measure(views: Sequence[WorkerView], slow: Collection[str]) -> list[WorkerView]:
-    """Return the workers of one model that look slow, and those whose pace is needed to judge another."""
-    slowed_at_ms = [view.slowed_at_ms for view in views if view.slowed_at_ms is not None and view.worker not in slow]
-    needed_since_ms = max(slowed_at_ms, default=-math.inf)
+def _workers_with_high_costs(views: Sequence[WorkerView]) -> list[WorkerView]:
+    """Return the idle workers of one model that look slower than they used to be, or than the others."""
     max_step_ms = (1 + DEVICE_TOLERANCE) * median_low(view.costs.decode_step_ms(1) for view in views)
     max_prefill_rate = (1 + DEVICE_TOLERANCE) * median_low(map(_prefill_rate, views))
+    idle = (view for view in views if not view.batch_size)
     return [
         view
-        for view in views
+        for view in idle
         if view.pace.slowdown >= RECOVERED_FACTOR
         or view.costs.decode_step_ms(1) > max_step_ms
         or _prefill_rate(view) > max_prefill_rate
-        or view.timed_at_ms < needed_since_ms
     ]
 
 

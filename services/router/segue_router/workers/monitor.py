@@ -167,10 +167,10 @@ class WorkerMonitor:
             self._report_leaving_workers()
 
     def _check_paces(self) -> None:
-        for worker in check_paces(self.fleet, now_ms()):
+        for worker, request in check_paces(self.fleet, now_ms()).items():
             record = self.tracker.record(worker)
             if record is not None and record.elected is not None:
-                self._send_control(record.elected, MeasureRequest())
+                self._send_control(record.elected, request)
 
     def _apply(self, effects: Sequence[DiscoveryEffect]) -> None:
         """Apply the tracker's effects, except `HeartbeatAccepted`, which `control_received` handles itself."""

@@ -181,7 +181,7 @@ class AttachServer:
             case SnapshotRequest():  # The router needs the full set of cached prefixes, instead of changes.
                 self._heartbeats.send_snapshot(tunnel)
             case MeasureRequest():
-                self._interpreter.run_test_prompt()
+                self._interpreter.run_test_prompt(replaces_costs=message.replaces_costs)
             case _:
                 self.ignored_messages += 1
 

@@ -116,8 +116,8 @@ from segue_worker.kv_transfer.restore.manager import RestoreManager
 
 log = get_logger(__name__)
 
-TEST_PROMPT_IDLE_S = 10.0
-"""How long a worker must have been idle before it runs a test prompt. That also limits their rate."""
+TEST_PROMPT_INTERVAL_S = 10.0
+"""The least time between two test prompts, and the idle time before one that replaces the costs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +197,7 @@ class Interpreter:
         # When a turn of a long conversation last ended, in monotonic seconds. A drain waits for its next turn.
         self._long_turn_ended_at = -math.inf
         self._idle_since = math.inf  # When the worker last released an assignment, or else began to accept them.
+        self._next_test_at = 0.0  # The earliest time for a test prompt. It is infinite during one.
 
     # --- The main loop ---
 
@@ -280,18 +281,27 @@ class Interpreter:
         if self.machine.phase(offer.assignment) is not Phase.GONE:
             self.on_admitted(offer.request)
 
-    def run_test_prompt(self) -> None:
-        """Measure the engine's pace and costs afresh, if it has been idle for `TEST_PROMPT_IDLE_S`."""
-        if not self.idle or self.machine.draining or time.monotonic() < self._idle_since + TEST_PROMPT_IDLE_S:
+    def run_test_prompt(self, *, replaces_costs: bool) -> None:
+        """Measure the engine's pace, and perhaps its costs, unless `TEST_PROMPT_INTERVAL_S` forbids it."""
+        now = time.monotonic()
+        if self.machine.draining or now < self._next_test_at:
             return
+        if replaces_costs:
+            if not self.idle or now < self._idle_since + TEST_PROMPT_INTERVAL_S:
+                return
+            self._engine.forget_costs()
+
         info = self._engine.describe()
         max_tokens = min(info.model.max_context, self._page_counts().total * info.page_size)
         request = build_test_prompt(max_tokens, info.model.vocab_size)
         candidate = Candidate("", self.machine.epoch, info.model.fingerprint, Tier.NONE)
         offer = Offer(AssignmentId(request.request_id, 1), candidate.epoch, request, candidate.fingerprint, candidate)
-        self._engine.forget_costs()
-        self.offer(offer, NullSink.tunnel_id, NullSink())
+        self._next_test_at = math.inf
+        self.offer(offer, NullSink.tunnel_id, NullSink(on_close=self._on_test_prompt_ended))
         self._engine.purge(tenancy.owner(request.tenant_salt))  # Its KV cache is then neither kept nor stored.
+
+    def _on_test_prompt_ended(self) -> None:
+        self._next_test_at = time.monotonic() + TEST_PROMPT_INTERVAL_S
 
     def decline_unknown_field(self, offer: Offer, detail: str, sink: ResponseSink) -> None:
         """Decline an offer that has a field of a newer protocol version. It must not reach the state machine."""

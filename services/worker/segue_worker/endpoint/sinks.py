@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol, cast
 
@@ -73,11 +74,14 @@ class NullSink:
 
     tunnel_id = 0
 
+    def __init__(self, on_close: Callable[[], None]) -> None:
+        self._on_close = on_close
+
     def send(self, response: Response) -> None:
         pass
 
     def close(self) -> None:
-        pass
+        self._on_close()
 
 
 class StreamSink:

@@ -6,7 +6,7 @@ phases:
 1. One long prompt, repeated until it stops getting faster. This measures prefill and a decode batch of one.
 2. A short prompt in every lane. This measures a full decode batch.
 
-Later, a router can ask an idle worker for a test prompt, which takes the path of any other request.
+Later, a router can ask the worker for a test prompt, which takes the path of any other request.
 """
 
 from __future__ import annotations

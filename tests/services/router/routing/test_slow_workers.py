@@ -13,6 +13,7 @@ from segue.protocol.messages import (
     Candidate,
     DecodeCost,
     Load,
+    MeasureRequest,
     Pace,
     Pages,
     PrefillCost,
@@ -45,7 +46,7 @@ class Site:
             self.now_ms += 1_000
             heartbeats = (heartbeat(worker, **report) for worker, report in self.reports.items())
             observe(self.fleet, *heartbeats, now_ms=self.now_ms)
-            self.to_measure = check_paces(self.fleet, self.now_ms)
+            self.to_measure = list(check_paces(self.fleet, self.now_ms))
         return self.fleet.suspensions.suspended
 
     def ranked(self) -> list[str]:
@@ -121,11 +122,15 @@ def test_at_most_a_third_of_the_workers_are_suspended() -> None:
 
 
 @pytest.mark.parametrize(("measured", "suspended"), [(HEALTHY, ["w0"]), (Pace(step_ms=150, slowdown=1), [])])
-def test_an_idle_peer_is_measured_before_it_is_compared(measured: Pace, suspended: list[str]) -> None:
+@pytest.mark.parametrize("peer", [{}, {"load": BUSY}], ids=["idle", "only short answers"])
+def test_a_peer_without_recent_steps_is_measured_before_it_is_compared(
+    measured: Pace, suspended: list[str], peer: dict[str, object]
+) -> None:
     site = Site(SLOW, replace(HEALTHY, age_ms=60_000))
     site.reports["w0"]["load"] = BUSY
+    site.reports["w1"] |= peer
     assert site.run() == []
-    assert site.to_measure == ["w1"]
+    assert check_paces(site.fleet, site.now_ms) == {"w1": MeasureRequest(replaces_costs=False)}
     site.reports["w1"]["pace"] = measured
     assert site.run() == suspended
     assert site.to_measure == []
@@ -146,7 +151,7 @@ def test_an_idle_worker_that_started_slowly_is_measured_again(costs: dict[str, o
     site = Site(Pace(), HEALTHY, HEALTHY)
     site.reports["w0"] |= costs
     assert site.run() == []
-    assert site.to_measure == ["w0"]
+    assert check_paces(site.fleet, site.now_ms) == {"w0": MeasureRequest(replaces_costs=True)}
 
 
 def test_a_much_better_report_replaces_the_costs_at_once() -> None:

@@ -186,10 +186,10 @@ def test_the_next_sample_replaces_outdated_costs_of_every_size() -> None:
 
 
 async def test_a_test_prompt_gives_a_pace_and_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interpreter, "TEST_PROMPT_IDLE_S", 0.0)
+    monkeypatch.setattr(interpreter, "TEST_PROMPT_INTERVAL_S", 0.0)
     async with running() as worker, connect(worker) as router:
         results = dict(worker.interpreter.results)
-        router.tunnel.try_control(CODEC.encode(MeasureRequest()))
+        router.tunnel.try_control(CODEC.encode(MeasureRequest(replaces_costs=True)))
         await until(lambda: worker.observer.pace().step_ms > 0)
         await worker.wait_idle()
 
@@ -198,14 +198,30 @@ async def test_a_test_prompt_gives_a_pace_and_leaves_nothing_behind(monkeypatch:
         assert (stats.prefilled_tokens, worker.interpreter.results) == (0, results)
 
 
-async def test_only_a_worker_that_has_been_idle_runs_a_test_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_a_worker_that_has_been_idle_replaces_its_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(paused=True) as worker, connect(worker) as router:
-        monkeypatch.setattr(interpreter, "TEST_PROMPT_IDLE_S", 3_600.0)
-        worker.interpreter.run_test_prompt()
+        monkeypatch.setattr(interpreter, "TEST_PROMPT_INTERVAL_S", 3_600.0)
+        worker.interpreter.run_test_prompt(replaces_costs=True)
         assert worker.interpreter.idle
 
-        monkeypatch.setattr(interpreter, "TEST_PROMPT_IDLE_S", 0.0)
+        monkeypatch.setattr(interpreter, "TEST_PROMPT_INTERVAL_S", 0.0)
         await router.offer((1, 2, 3))
-        worker.interpreter.run_test_prompt()
+        worker.interpreter.run_test_prompt(replaces_costs=True)
         assert len(worker.machine) == 1
         worker.engine.resume()
+
+
+async def test_a_busy_worker_runs_one_test_prompt_at_a_time_for_a_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(interpreter, "TEST_PROMPT_INTERVAL_S", 3_600.0)
+    async with running(paused=True) as worker, connect(worker) as router:
+        answer = await router.offer((1, 2, 3))
+        for _ in range(2):
+            worker.interpreter.run_test_prompt(replaces_costs=False)
+        assert len(worker.machine) == 2
+        worker.engine.resume()
+        await answer.finish()
+        await worker.wait_idle()
+        assert worker.observer.pace().step_ms > 0
+
+        worker.interpreter.run_test_prompt(replaces_costs=False)
+        assert worker.interpreter.idle
