@@ -37,7 +37,7 @@ def check_paces(fleet: Fleet, now_ms: float) -> dict[str, MeasureRequest]:
             by_model[view.heartbeat.models[:1]].append(view)
 
     suspensions = fleet.suspensions
-    to_measure = {}
+    to_measure: dict[str, MeasureRequest] = {}
     for views in by_model.values():
         peers = [view for view in views if view.worker not in suspensions.slow]
         for view in views:
