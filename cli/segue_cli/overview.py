@@ -281,11 +281,12 @@ def summarize_traffic(records: Iterable[decisions_pb2.DecisionRecord]) -> Traffi
 
     A request has a further record for each later slice and each resume. Those find their own earlier tokens in the
     cache, and would inflate the hit rate. So the tokens and the TTFT come from the record that began the answer, and
-    only the outcome comes from the last record.
+    only the outcome comes from the last record. The records of shedding concern no worker, and are left out.
     """
     last_outcomes: dict[str, str] = {}
     first_records: dict[str, decisions_pb2.DecisionRecord] = {}
-    for record in sorted(records, key=lambda record: record.decided_ms):
+    offered = (record for record in records if record.attempts)
+    for record in sorted(offered, key=lambda record: record.decided_ms):
         last_outcomes[record.request_id] = outcome_name(record.attempts[-1])
         began_answer = record.resumed_at == 0
         if began_answer:

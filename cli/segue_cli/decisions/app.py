@@ -31,7 +31,7 @@ Until = Annotated[str, typer.Option(metavar="TIME", help="End time, in the same 
 Worker = Annotated[str, typer.Option(metavar="NAME", help="Only decisions with an attempt on this worker.")]
 Reason = Annotated[
     str,
-    typer.Option(metavar="WORD", help="Only this outcome or decline reason, such as worker-lost or queue-full."),
+    typer.Option(metavar="WORD", help="Only this outcome or decline reason, such as worker-lost, queue-full or shed."),
 ]
 Model = Annotated[str, typer.Option(metavar="NAME", help="Only this served model name.")]
 Plan = Annotated[int, typer.Option(min=0, metavar="N", help="Only this plan of the request.", show_default="all")]
@@ -74,6 +74,7 @@ def list_decisions(
             worker=worker,
             outcome=reason_filter.outcome,  # type: ignore[arg-type]
             decline=reason_filter.decline,  # type: ignore[arg-type]
+            shed=reason_filter.shed,
             model=model,
             page_size=min(limit, _PAGE_SIZE),
         )

@@ -10,7 +10,7 @@ import re
 from typing import Any, NamedTuple
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
-from segue.protocol.messages import Candidate
+from segue.protocol.messages import Candidate, TaskStep
 from segue.protocol.wire.convert import from_proto
 
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
@@ -30,15 +30,17 @@ def _specified_names(enum: Any, name_prefix: str) -> dict[int, str]:
 _OUTCOME_NAMES = _specified_names(decisions_pb2.AttemptOutcome, "ATTEMPT_OUTCOME_")
 _DECLINE_NAMES = _specified_names(common_pb2.DeclineReason, "DECLINE_REASON_")
 _TIER_NAMES = _enum_names(common_pb2.Tier, "TIER_")
+_TASK_STEP_NAMES = {step.value: step.label for step in TaskStep}
 _OUTCOME_NUMBERS = {name: number for number, name in _OUTCOME_NAMES.items()}
 _DECLINE_NUMBERS = {name: number for number, name in _DECLINE_NAMES.items()}
 
 
 class ReasonFilter(NamedTuple):
-    """The numbers of the `AttemptOutcome` and the `DeclineReason` to search for. 0 matches any."""
+    """The numbers of the `AttemptOutcome` and the `DeclineReason` to search for, where 0 matches any, or `shed`."""
 
     outcome: int = 0
     decline: int = 0
+    shed: bool = False
 
 
 def outcome_name(attempt: decisions_pb2.DecisionAttempt) -> str:
@@ -49,6 +51,11 @@ def outcome_name(attempt: decisions_pb2.DecisionAttempt) -> str:
 def decline_name(attempt: decisions_pb2.DecisionAttempt) -> str:
     """Return why the worker declined, such as `queue-full`, or an empty string if it did not."""
     return _DECLINE_NAMES.get(attempt.decline, "unknown") if attempt.decline else ""
+
+
+def task_step_name(record: decisions_pb2.DecisionRecord) -> str:
+    """Return the request's place in an agent's task: `first`, `later` or `none`."""
+    return _TASK_STEP_NAMES.get(record.task_step, "unknown")
 
 
 def tier_name(message: common_pb2.Candidate | common_pb2.TierTokens) -> str:
@@ -70,19 +77,21 @@ def score_ms(candidate: common_pb2.Candidate) -> float:
 
 
 def parse_reason(name: str) -> ReasonFilter:
-    """Parse `--reason`, which names an attempt's outcome or a worker's reason to decline. Empty text matches any.
+    """Parse `--reason`, which is `shed`, an attempt's outcome or a worker's reason to decline. Empty text matches any.
 
     Raises:
-        ValueError: If the name is in neither enum.
+        ValueError: If the name is none of these.
     """
     normalized = name.lower().replace("_", "-")
     if not normalized:
         return ReasonFilter()
+    if normalized == "shed":
+        return ReasonFilter(shed=True)
     if normalized in _OUTCOME_NUMBERS:
         return ReasonFilter(outcome=_OUTCOME_NUMBERS[normalized])
     if normalized in _DECLINE_NUMBERS:
         return ReasonFilter(decline=_DECLINE_NUMBERS[normalized])
-    known = ", ".join([*_OUTCOME_NUMBERS, *_DECLINE_NUMBERS])
+    known = ", ".join([*_OUTCOME_NUMBERS, *_DECLINE_NUMBERS, "shed"])
     raise ValueError(f"{name!r} is not a known reason: use one of {known}")
 
 
@@ -124,6 +133,8 @@ def to_json(record: decisions_pb2.DecisionRecord) -> dict[str, Any]:
         "worker": record.worker,
         "prompt_tokens": record.prompt_tokens,
         "resumed_at": record.resumed_at,
+        "task_step": task_step_name(record),
+        "shed_reason": record.shed_reason,
         "facts_revision": record.facts_revision,
         "avoid": list(record.avoid),
         "attempts": [_attempt_to_json(attempt) for attempt in record.attempts],

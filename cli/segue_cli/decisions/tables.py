@@ -8,7 +8,15 @@ from rich.console import Console
 from rich.table import Table
 
 from segue.contracts.v1 import decisions_pb2
-from segue_cli.decisions.records import decline_name, format_time, has_prediction, outcome_name, score_ms, tier_name
+from segue_cli.decisions.records import (
+    decline_name,
+    format_time,
+    has_prediction,
+    outcome_name,
+    score_ms,
+    task_step_name,
+    tier_name,
+)
 from segue_cli.output import tier_label
 
 _MAX_UNWRAPPED_ID_CHARS = 41  # A longer id would squeeze the other columns.
@@ -18,10 +26,15 @@ def print_list(records: Iterable[decisions_pb2.DecisionRecord]) -> None:
     """Print a two-line row per decision, describing its last attempt."""
     table = _table(["request\n  decided", "worker\noutcome"], ["tier\ncached/input", "TTFT ms\npredicted"])
     for record in records:
+        request = f"{record.request_id}\n  {format_time(record.decided_ms)}"
+        if record.shed_reason:
+            step = f" ({task_step_name(record)} step)" if record.task_step else ""
+            table.add_row(request, f"-\nshed{step}", f"-\n-/{record.prompt_tokens}", "-\n-")
+            continue
         attempt = record.attempts[-1]
         chosen = record.ranked[attempt.choice]
         table.add_row(
-            f"{record.request_id}\n  {format_time(record.decided_ms)}",
+            request,
             f"{chosen.worker}\n{', '.join(map(_outcome, record.attempts))}",
             f"{tier_label(tier_name(chosen))}\n{chosen.cached_tokens}/{record.prompt_tokens + record.resumed_at}",
             f"{_measured_ttft(attempt)}\n{attempt.predicted_ttft_ms:.1f}",
@@ -40,6 +53,9 @@ def print_decision(record: decisions_pb2.DecisionRecord) -> None:
     """
     console = _console()
     console.print(_summary(record))
+    if record.shed_reason:
+        console.print()
+        return
     console.print("\nAttempts (measured, ms)", _attempts(record))
     console.print("\nCandidates, best first (predicted, ms; → marks an attempt)", _candidates(record))
     console.print("TTFT = max(queue, load) + restore + prefill + first")
@@ -54,8 +70,13 @@ def _summary(record: decisions_pb2.DecisionRecord) -> Table:
     resumed = f", resumed after {record.resumed_at} generated tokens" if record.resumed_at else ""
     table.add_row("request", f"{record.request_id}, plan {record.plan_id}")
     table.add_row("decided", f"{format_time(record.decided_ms)} by router {record.router}")
-    table.add_row("model", f"{record.model} ({record.fingerprint[:16]})")
+    table.add_row("model", f"{record.model} ({record.fingerprint[:16]})" if record.fingerprint else record.model)
     table.add_row("prompt", f"{record.prompt_tokens} tokens{resumed}")
+    if record.task_step:
+        table.add_row("task", f"{task_step_name(record)} step")
+    if record.shed_reason:
+        table.add_row("shed", record.shed_reason)
+        return table
     table.add_row("catalog", f"revision {record.facts_revision}" if record.facts_revision else "cached entries only")
     if record.avoid:
         table.add_row("avoided", ", ".join(record.avoid))

@@ -192,6 +192,19 @@ class TraceContext:
     tracestate: str = ""
 
 
+class TaskStep(IntEnum):
+    """A request's place in an agent's task, which decides when a router sheds it (docs/routing.md, "Shedding")."""
+
+    UNSPECIFIED = 0  # It is no step of a task.
+    FIRST = 1
+    LATER = 2
+
+    @property
+    def label(self) -> str:
+        """The value in metrics and in the output of commands: `none`, `first` or `later`."""
+        return "none" if self is TaskStep.UNSPECIFIED else self.name.lower()
+
+
 @dataclass(frozen=True, slots=True)
 class GenerationRequest:
     """A tokenized request for one completion.
@@ -240,6 +253,7 @@ class GenerationRequest:
     weights_hash: str = ""
     refused_by: tuple[str, ...] = ()
     cache_salt: str = field(default="", repr=False)
+    task_step: TaskStep = TaskStep.UNSPECIFIED
 
     def __post_init__(self) -> None:
         if type(self.tokens) is not TokenIds:

@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from segue.protocol.messages import DeclineReason, Tier
+from segue.protocol.messages import DeclineReason, TaskStep, Tier
 from segue_router.controller.effects import Decision, Outcome
 
 # A hold comes before the offer, but a long prompt can wait in a worker's queue and then take minutes to prefill.
@@ -52,7 +52,12 @@ class RouterMetrics:
         def histogram(name: str, help_text: str, buckets: tuple[float, ...], *labels: str) -> Histogram:
             return Histogram(f"segue_router_{name}", help_text, labels, registry=registry, buckets=buckets)
 
-        self._requests = counter("requests", "Requests that ended, by outcome or error code", "outcome")
+        self._requests = counter(
+            "requests",
+            "Requests that ended, by outcome or error code",
+            "outcome",
+            "task_step",
+        )
         self._attempts = counter("attempts", "Attempts that ended, by outcome", "outcome")
         self._declines = counter("declines", "Offers that a worker declined, by reason", "reason")
         self._resumes = counter("resumes", "Attempts that resumed a partly delivered stream")
@@ -75,12 +80,13 @@ class RouterMetrics:
                 self._declines.labels(reason.name.lower())
         for result in ("in_time", "late", "failed", "skipped", "shared", "covered"):
             self._lookups.labels(result)
-        for outcome_name in ("completed", "cancelled", "resource_exhausted"):
-            self._requests.labels(outcome_name)
+        for outcome_name in ("completed", "cancelled", "resource_exhausted", "deadline_exceeded"):
+            for task_step in TaskStep:
+                self._requests.labels(outcome_name, task_step.label)
 
-    def record_request(self, outcome: str) -> None:
+    def record_request(self, outcome: str, task_step: TaskStep) -> None:
         """Count a finished request."""
-        self._requests.labels(outcome).inc()
+        self._requests.labels(outcome, task_step.label).inc()
 
     def record_resume(self) -> None:
         """Count an offer that continues a partly delivered stream."""

@@ -101,6 +101,8 @@ function scoreTable(record) {
 
 /** Render one decision record: its explanation, the scores, and bars that compare measured and predicted TTFTs. */
 function renderPlan(record, { withHeading }) {
+  const explanation = html("p", { class: "explanation" }, record.explanation.join(" "));
+  if (record.shed_reason) return html("article", {}, explanation);
   const rows = [...measuredRows(record), ...predictedRows(record)];
   const longestMs = Math.max(...rows.map((row) => row.ttft_ms));
   const columns = [["", "muted"], ["Worker"], ["Cached tokens"], ["", "grow"], ["TTFT", "number"]];
@@ -116,7 +118,7 @@ function renderPlan(record, { withHeading }) {
     "article",
     {},
     withHeading ? html("h3", {}, `${clock(record.decided_ms)}, after ${count(record.resumed_at)} output tokens`) : [],
-    html("p", { class: "explanation" }, record.explanation.join(" ")),
+    explanation,
     scoreTable(record),
     table(columns, cells),
     html("p", { class: "muted" }, Object.entries(PHASES).map(([color, label]) => legend(color, label))),

@@ -48,6 +48,12 @@ class ResultStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RESULT_STATUS_INVALID: _ClassVar[ResultStatus]
     RESULT_STATUS_PREEMPTED: _ClassVar[ResultStatus]
     RESULT_STATUS_FULL: _ClassVar[ResultStatus]
+
+class TaskStep(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    TASK_STEP_UNSPECIFIED: _ClassVar[TaskStep]
+    TASK_STEP_FIRST: _ClassVar[TaskStep]
+    TASK_STEP_LATER: _ClassVar[TaskStep]
 TIER_UNSPECIFIED: Tier
 TIER_GPU: Tier
 TIER_INFLIGHT: Tier
@@ -78,6 +84,9 @@ RESULT_STATUS_FAILED: ResultStatus
 RESULT_STATUS_INVALID: ResultStatus
 RESULT_STATUS_PREEMPTED: ResultStatus
 RESULT_STATUS_FULL: ResultStatus
+TASK_STEP_UNSPECIFIED: TaskStep
+TASK_STEP_FIRST: TaskStep
+TASK_STEP_LATER: TaskStep
 
 class Sampling(_message.Message):
     __slots__ = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "presence_penalty", "frequency_penalty", "logit_bias", "logprobs", "grammar", "seed", "min_tokens", "prompt_logprobs", "suppress_tokens")
@@ -127,7 +136,7 @@ class TraceContext(_message.Message):
     def __init__(self, traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ...) -> None: ...
 
 class GenerationRequest(_message.Message):
-    __slots__ = ("request_id", "tenant", "tenant_salt", "model", "tokens", "output_start", "max_new_tokens", "sampling", "stop_token_ids", "choice_index", "deadline_ms", "priority", "trace", "preferred_worker", "interrupted", "tokenizer", "non_preemptible", "age_ms", "prefetch", "weights_hash", "refused_by", "cache_salt")
+    __slots__ = ("request_id", "tenant", "tenant_salt", "model", "tokens", "output_start", "max_new_tokens", "sampling", "stop_token_ids", "choice_index", "deadline_ms", "priority", "trace", "preferred_worker", "interrupted", "tokenizer", "non_preemptible", "age_ms", "prefetch", "weights_hash", "refused_by", "cache_salt", "task_step")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     TENANT_SALT_FIELD_NUMBER: _ClassVar[int]
@@ -150,6 +159,7 @@ class GenerationRequest(_message.Message):
     WEIGHTS_HASH_FIELD_NUMBER: _ClassVar[int]
     REFUSED_BY_FIELD_NUMBER: _ClassVar[int]
     CACHE_SALT_FIELD_NUMBER: _ClassVar[int]
+    TASK_STEP_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     tenant: str
     tenant_salt: str
@@ -172,7 +182,8 @@ class GenerationRequest(_message.Message):
     weights_hash: str
     refused_by: _containers.RepeatedScalarFieldContainer[str]
     cache_salt: str
-    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., model: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., output_start: _Optional[int] = ..., max_new_tokens: _Optional[int] = ..., sampling: _Optional[_Union[Sampling, _Mapping]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., choice_index: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., preferred_worker: _Optional[str] = ..., interrupted: _Optional[bool] = ..., tokenizer: _Optional[str] = ..., non_preemptible: _Optional[bool] = ..., age_ms: _Optional[int] = ..., prefetch: _Optional[bool] = ..., weights_hash: _Optional[str] = ..., refused_by: _Optional[_Iterable[str]] = ..., cache_salt: _Optional[str] = ...) -> None: ...
+    task_step: TaskStep
+    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., model: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., output_start: _Optional[int] = ..., max_new_tokens: _Optional[int] = ..., sampling: _Optional[_Union[Sampling, _Mapping]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., choice_index: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., preferred_worker: _Optional[str] = ..., interrupted: _Optional[bool] = ..., tokenizer: _Optional[str] = ..., non_preemptible: _Optional[bool] = ..., age_ms: _Optional[int] = ..., prefetch: _Optional[bool] = ..., weights_hash: _Optional[str] = ..., refused_by: _Optional[_Iterable[str]] = ..., cache_salt: _Optional[str] = ..., task_step: _Optional[_Union[TaskStep, str]] = ...) -> None: ...
 
 class AssignmentId(_message.Message):
     __slots__ = ("request_id", "attempt")

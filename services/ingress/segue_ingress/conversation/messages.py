@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import Any, Literal
 
 from segue.images import Image
@@ -112,3 +112,12 @@ class Conversation:
     """The stored ids of an earlier turn, whose messages must also be in `messages`."""
     output_schema: JsonSchema | None = None
     """The format of the answer, which `templates.output_schema` adds to the messages."""
+
+    @property
+    def has_unanswered_tool_result(self) -> bool:
+        """Whether a tool's result follows the last assistant message. A message that is being continued is skipped."""
+        messages = reversed(self.messages)
+        if self.continue_final_message:
+            next(messages, None)
+        roles = (message.role for message in messages)
+        return "tool" in takewhile(lambda role: role != "assistant", roles)

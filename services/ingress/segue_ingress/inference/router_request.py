@@ -10,7 +10,14 @@ import math
 import secrets
 from typing import Any
 
-from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
+from segue.contracts.v1.common_pb2 import (
+    TASK_STEP_FIRST,
+    TASK_STEP_LATER,
+    TASK_STEP_UNSPECIFIED,
+    GenerationRequest,
+    Sampling,
+    TaskStep,
+)
 from segue.protocol.messages import SamplingFeature
 from segue.token_ids import TokenIds
 from segue_ingress.conversation.messages import Conversation
@@ -61,7 +68,19 @@ def build_router_request(
         deadline_ms=math.ceil(settings.request_deadline_s * 1_000),
         priority=max(-_MAX_INT32, min(request.priority, _MAX_INT32)),
         non_preemptible=_is_non_preemptible(request, plan, sampling, model),
+        task_step=_task_step(request),
     )
+
+
+def _task_step(request: InferenceRequest) -> TaskStep:
+    """Infer the request's place in an agent's task from its conversation."""
+    conversation = request.input
+    if not isinstance(conversation, Conversation):
+        return TASK_STEP_UNSPECIFIED
+    if conversation.has_unanswered_tool_result:
+        return TASK_STEP_LATER
+    may_call_tool = bool(conversation.tools) and request.tool_choice != "none"
+    return TASK_STEP_FIRST if may_call_tool else TASK_STEP_UNSPECIFIED
 
 
 def _is_non_preemptible(request: InferenceRequest, plan: OutputPlan, sampling: Sampling, model: ServedModel) -> bool:

@@ -24,6 +24,7 @@ from segue.protocol.messages import (
     GenerationRequest,
     StatusCode,
     Submission,
+    TaskStep,
     TokensDelivery,
 )
 from segue.service.logs import get_logger
@@ -60,6 +61,7 @@ class _Requester:
     request_id: str
     tenant: str
     salt: str
+    task_step: TaskStep
     tunnel_id: int | None  # None for a `Generate` call.
 
 
@@ -114,7 +116,9 @@ class ActiveRequests:
         if tunnel_id is not None:
             self._cancel_if_failed_over(request, tunnel_id)
 
-        self._requesters[submission_id] = _Requester(sink, request_id, request.tenant, request.tenant_salt, tunnel_id)
+        self._requesters[submission_id] = _Requester(
+            sink, request_id, request.tenant, request.tenant_salt, request.task_step, tunnel_id
+        )
         self._submission_by_request_id.setdefault(request_id, submission_id)
         self._idle.clear()
         self._spans.start_request(submission_id, request, submission.delivered)
@@ -174,9 +178,9 @@ class ActiveRequests:
     def _finish(self, submission_id: int, delivery: CompletedDelivery | ErrorDelivery | CancelledDelivery) -> None:
         requester = self._requesters.pop(submission_id, None)
         self._spans.finish_request(submission_id, delivery)
-        self._metrics.record_request(_outcome_label(delivery))
 
         if requester is not None:
+            self._metrics.record_request(_outcome_label(delivery), requester.task_step)
             if self._submission_by_request_id.get(requester.request_id) == submission_id:
                 del self._submission_by_request_id[requester.request_id]
             # The machine uses FAILED_PRECONDITION only for a quarantined prompt. Log it only if this submission has

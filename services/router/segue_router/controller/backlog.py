@@ -23,7 +23,7 @@ from dataclasses import dataclass
 
 from cachetools import LRUCache
 
-from segue.protocol.messages import GenerationRequest
+from segue.protocol.messages import GenerationRequest, TaskStep
 from segue_router.routing.plan import Demand
 
 MIN_REQUESTS_AHEAD = 16
@@ -50,6 +50,7 @@ class _Work:
     """Some requests, and the device time that they are expected to need."""
 
     requests: int = 0
+    later_steps: int = 0  # Those of the requests that continue an agent's task.
     prefill_ms: float = 0.0
     decode_ms: float = 0.0
 
@@ -80,6 +81,7 @@ class Backlog:
         by_priority = self._totals.setdefault(request.model, {}).setdefault(request.tenant, {})
         work = by_priority.setdefault(request.priority, _Work())
         work.requests += 1
+        work.later_steps += request.task_step is TaskStep.LATER
         work.prefill_ms += demand.prefill_ms
         work.decode_ms += demand.decode_ms
 
@@ -92,6 +94,7 @@ class Backlog:
         by_priority = tenants[request.tenant]
         work = by_priority[request.priority]
         work.requests -= 1
+        work.later_steps -= request.task_step is TaskStep.LATER
         work.prefill_ms = max(0.0, work.prefill_ms - demand.prefill_ms)  # Rounding must not make a total negative.
         work.decode_ms = max(0.0, work.decode_ms - demand.decode_ms)
 
@@ -108,14 +111,15 @@ class Backlog:
         average = self._output_fractions.get(request.tenant, sample)
         self._output_fractions[request.tenant] = average + _SMOOTHING * (sample - average)
 
+    def has_later_steps_ahead_of(self, request: GenerationRequest) -> bool:
+        """Return whether later steps of the request's tenant and model wait, and are at least as urgent as it is."""
+        return any(work.later_steps for work in self._own_work_ahead_of(request))
+
     def wait(self, request: GenerationRequest, demand: Demand) -> Wait:
         """Predict the wait of a new request. Its `demand` gives this router's part of the workers and free lanes."""
         tenants = self._totals.get(request.model, {})
 
-        # The request waits for its own tenant's requests that are at least as urgent.
-        own_totals = tenants.get(request.tenant, {})
-        own_ahead = [work for priority, work in own_totals.items() if priority <= request.priority]
-        own_work = self._add_up(request.tenant, own_ahead)
+        own_work = self._add_up(request.tenant, self._own_work_ahead_of(request))
         prefill_ms = own_work.prefill_ms
         decode_ms = own_work.decode_ms
         requests_ahead = float(own_work.requests)
@@ -138,6 +142,11 @@ class Backlog:
         fraction_without_lane = max(0.0, 1 - demand.free_lanes / requests_ahead) if requests_ahead else 0.0
         device_ms = prefill_ms + fraction_without_lane * decode_ms
         return Wait(ms=device_ms / demand.workers, requests_ahead=requests_ahead)
+
+    def _own_work_ahead_of(self, request: GenerationRequest) -> list[_Work]:
+        """Return the totals of the request's own tenant and model that are at least as urgent as the request."""
+        by_priority = self._totals.get(request.model, {}).get(request.tenant, {})
+        return [work for priority, work in by_priority.items() if priority <= request.priority]
 
     def _add_up(self, tenant: str, totals: Collection[_Work]) -> _Work:
         """Add up some of a tenant's totals, and correct the decode time by its usual output."""

@@ -17,6 +17,7 @@ from segue.protocol.messages import (
     Offer,
     Pruned,
     RankedCandidate,
+    TaskStep,
     Timings,
     Usage,
 )
@@ -100,7 +101,7 @@ class AttemptRecord:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """One routing plan and the attempts made from it, as shown by `segue decisions`. It contains no tokens."""
+    """One routing plan and the attempts made from it, or else the shedding of a request. It contains no tokens."""
 
     request_id: str
     plan_id: int
@@ -115,6 +116,8 @@ class Decision:
     avoid: tuple[str, ...] = ()  # From `PlanRequested`.
     revision: int = 0  # Catalog revision of the chunk lookup, or 0 if only cached entries were used.
     prefetch: bool = False  # Whether the request is the prefetch of a handover.
+    task_step: TaskStep = TaskStep.UNSPECIFIED
+    shed_reason: str = ""  # Set exactly if there are no attempts.
 
 
 @dataclass(frozen=True, slots=True)

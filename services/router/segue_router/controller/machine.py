@@ -69,6 +69,7 @@ from segue.protocol.messages import (
     Result,
     ResultStatus,
     StatusCode,
+    TaskStep,
     TokensDelivery,
     WorkerProcess,
 )
@@ -208,6 +209,7 @@ _MAX_RETRY_AFTER_MS = 60_000  # The official API clients ignore a longer Retry-A
 # A waiting request is shed just before the queue's limit. By default, the ingress sends a stream's first keep-alive
 # after the same time, and from then on cannot answer with status 429.
 _SHED_AT_FRACTION = 0.95
+_FIRST_STEP_FRACTION = 1 / 3  # The part of the queue's limit that a task's first step gets while later steps wait.
 _NO_SUBMISSION_ID = -1  # The submission id of a prefetch, which no client has submitted.
 
 
@@ -617,12 +619,6 @@ class RouterMachine:
         state.wait.is_overdue = remaining_ms <= 0 and state.wait.checked_out is not None
         return self._enqueue(state, WaitReason.CAPACITY, timeout_ms=max(0.0, remaining_ms))
 
-    def _shed_at_ms(self, state: RequestState) -> float:
-        """Return when a request's wait for capacity must end. Only a new interactive request has such a limit."""
-        if not state.is_new or state.request.is_background or state.wait.waited_for_worker:
-            return math.inf
-        return state.submitted_ms + _SHED_AT_FRACTION * self.config.max_queue_wait_ms
-
     def _wait_for_worker(self, state: RequestState, obstacle: Obstacle) -> None:
         """Queue a request that no ready worker can run, or fail it if it has waited as long as it may."""
         state.wait.waited_for_worker = True
@@ -646,6 +642,32 @@ class RouterMachine:
             detail = f"no worker can be reached that serves its model (waited {waited_s:g} s); try again later"
             self._fail(state, StatusCode.UNAVAILABLE, detail)
 
+    # --- Shedding ---
+    #
+    # A new request is shed in three cases:
+    #
+    # 1. Its first plan predicts a wait above `_wait_limit_ms` (`_join_backlog_or_shed`).
+    # 2. It has really waited that long for capacity (`_shed_at_ms`, `_on_wait_expired`).
+    # 3. The queue is full (`_enqueue`).
+
+    def _wait_limit_ms(self, request: GenerationRequest) -> float:
+        """Return how long a new request may wait.
+
+        Refusing a later step breaks an agent's task and wastes all its earlier steps, so under overload new tasks are
+        refused instead (Cherkasova and Phaal, "Session-Based Admission Control", 2002).
+        """
+        if request.task_step is TaskStep.LATER:
+            return math.inf
+        if request.task_step is TaskStep.FIRST and self._backlog.has_later_steps_ahead_of(request):
+            return _FIRST_STEP_FRACTION * self.config.max_queue_wait_ms
+        return self.config.max_queue_wait_ms
+
+    def _shed_at_ms(self, state: RequestState) -> float:
+        """Return when a request's wait for capacity must end. Only a new interactive request has such a limit."""
+        if not state.is_new or state.request.is_background or state.wait.waited_for_worker:
+            return math.inf
+        return state.submitted_ms + _SHED_AT_FRACTION * self._wait_limit_ms(state.request)
+
     def _join_backlog_or_shed(self, state: RequestState, demand: Demand | None) -> bool:
         """Add a planned request to the backlog. If it is new and would wait too long, fail it and return False.
 
@@ -661,18 +683,27 @@ class RouterMachine:
         may_shed = state.plans_requested == 1 and not state.wait.admitted
         if may_shed:
             wait = self._backlog.wait(request, demand)
-            limit_ms = self.config.max_queue_wait_ms
-            if wait.is_too_long(limit_ms):
-                detail = (
-                    f"the cluster is overloaded: the request would wait about {wait.ms / 1e3:.0f} s, and the limit is "
-                    f"{limit_ms / 1e3:g} s; try again later"
-                )
-                retry_after_ms = min(round(wait.ms), _MAX_RETRY_AFTER_MS)
-                self._fail(state, StatusCode.RESOURCE_EXHAUSTED, detail, retry_after_ms=retry_after_ms)
+            if wait.is_too_long(self._wait_limit_ms(request)):
+                limit = self._describe_wait_limit(request)
+                reason = f"the request would wait about {wait.ms / 1e3:.0f} s, and the limit is {limit}"
+                self._shed(state, reason, retry_after_ms=round(wait.ms))
                 return False
 
         self._backlog.put(request, demand)
         return True
+
+    def _describe_wait_limit(self, request: GenerationRequest) -> str:
+        limit_ms = self._wait_limit_ms(request)
+        if limit_ms < self.config.max_queue_wait_ms:
+            return f"{limit_ms / 1e3:.3g} s for a new task while running tasks wait"
+        return f"{limit_ms / 1e3:g} s"
+
+    def _shed(self, state: RequestState, reason: str, *, retry_after_ms: int) -> None:
+        """Refuse a new request because of overload, and record that decision."""
+        self._record_decision(state)
+        self._effects.append(RecordDecision(state.decision_to_shed(reason, self._now)))
+        detail = f"the cluster is overloaded: {reason}; try again later"
+        self._fail(state, StatusCode.RESOURCE_EXHAUSTED, detail, min(retry_after_ms, _MAX_RETRY_AFTER_MS))
 
     # --- Offers ---
     #
@@ -1137,8 +1168,8 @@ class RouterMachine:
             self._queue.put_back(waiter)
             self._wake_rounds.on_requeued(waiter)
         elif not self._queue.add(waiter):
-            detail = f"{self.config.max_queue_size} requests already wait at the router; try again later"
-            self._fail(state, StatusCode.RESOURCE_EXHAUSTED, detail)
+            reason_to_shed = f"{self.config.max_queue_size} requests already wait at the router"
+            self._shed(state, reason_to_shed, retry_after_ms=self.config.retry_after_ms)
             return False
 
         state.phase = Phase.WAITING
@@ -1162,10 +1193,8 @@ class RouterMachine:
             return
 
         self._begin_transition(state, Trigger.WAITED_TOO_LONG)
-        limit_ms = self.config.max_queue_wait_ms
-        detail = f"the cluster is overloaded: no worker had capacity within {limit_ms / 1e3:g} s; try again later"
-        retry_after_ms = min(math.ceil(limit_ms), _MAX_RETRY_AFTER_MS)
-        self._fail(state, StatusCode.RESOURCE_EXHAUSTED, detail, retry_after_ms=retry_after_ms)
+        reason = f"no worker had capacity within {self._describe_wait_limit(state.request)}"
+        self._shed(state, reason, retry_after_ms=math.ceil(self.config.max_queue_wait_ms))
 
     def _on_starved(self, event: RequestStarved) -> None:
         state = self._live_request(event.request_id)

@@ -515,4 +515,9 @@ class RequestState:
             avoid=plan.avoid,
             revision=plan.source.revision,
             prefetch=self.request.prefetch,
+            task_step=self.request.task_step,
         )
+
+    def decision_to_shed(self, reason: str, now_ms: float) -> Decision:
+        """Build the decision record of the request's refusal, which concerns no candidate."""
+        return replace(self.decision(), decided_ms=now_ms, ranked=(), pruned=(), attempts=(), shed_reason=reason)

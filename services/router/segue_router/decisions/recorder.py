@@ -33,6 +33,8 @@ class DecisionRecorder:
         if not decision.prefetch:
             self._metrics.record_decision(decision)
         self._writer.add(decision)
+        if decision.shed_reason:  # The ingress logs the refusal.
+            return
 
         last = decision.attempts[-1]
         chosen = decision.ranked[last.choice].candidate  # The candidate that got the last offer.

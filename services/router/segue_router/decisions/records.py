@@ -29,20 +29,23 @@ _OUTCOMES: dict[Outcome, decisions_pb2.AttemptOutcome] = {
 
 def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2.DecisionRecord:
     """Build the record of a decision that `router` made at Unix time `decided_ms`, in milliseconds."""
-    chosen = decision.ranked[decision.attempts[-1].choice].candidate
     record = decisions_pb2.DecisionRecord(
         request_id=decision.request_id,
         plan_id=decision.plan_id,
         decided_ms=decided_ms,
         router=router,
         model=decision.model,
-        fingerprint=chosen.fingerprint,
-        worker=chosen.worker,
         prompt_tokens=decision.prompt_tokens,
         resumed_at=decision.resumed_at,
         facts_revision=decision.revision,  # The etcd revision of the chunk lookup, or 0 if only the cache was used.
         avoid=decision.avoid,
+        task_step=decision.task_step.value,  # type: ignore[arg-type]  # The proto enum uses the same numbers.
+        shed_reason=decision.shed_reason,
     )
+    if decision.attempts:
+        chosen = decision.ranked[decision.attempts[-1].choice].candidate
+        record.fingerprint = chosen.fingerprint
+        record.worker = chosen.worker
 
     for option in decision.ranked:
         message = to_proto(option.candidate)
