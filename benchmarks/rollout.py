@@ -35,16 +35,11 @@ The report keeps the earlier results of the cases that a call does not run, if t
 from __future__ import annotations
 
 import argparse
-import json
-import os
-import pickle
-import subprocess
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
-from benchmarks.support.busy_fleet.cases import FAULTS, WORKLOADS, Workload
+from benchmarks.support.busy_fleet.cases import FAULTS, WORKLOADS
+from benchmarks.support.busy_fleet.launcher import measure
 from benchmarks.support.report import earlier_systems, format_spread, print_table, progress, save_report, spread
-from tests.support.paths import REPO_ROOT
 
 CASES = [f"{workload}/{fault}" for workload in WORKLOADS for fault in FAULTS]
 DEFAULT_CASES = [
@@ -90,17 +85,6 @@ _CRASH_COLUMNS = {
 
 Spreads = Mapping[str, Mapping[str, float]]
 """The median and the range of each figure of one case."""
-
-
-def measure(workload: Workload, seed: int, faults: Sequence[str]) -> dict[str, dict[str, float]]:
-    """Return the figures of each fault. They come from a new process, because logical time replaces its clock."""
-    output = subprocess.check_output(
-        [sys.executable, "-m", "benchmarks.support.busy_fleet"],
-        input=pickle.dumps((workload, seed, faults)),
-        cwd=REPO_ROOT,
-        env={**os.environ, "PYTHONHASHSEED": "0"},
-    )
-    return {fault: json.loads(line) for fault, line in zip(faults, output.splitlines(), strict=True)}
 
 
 def print_tables(results: Mapping[str, Spreads]) -> None:

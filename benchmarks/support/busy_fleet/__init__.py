@@ -12,4 +12,6 @@ The catalog, S3 and gRPC are in memory, there is no ingress, and Segue's own CPU
     cluster       Starts and stops routers and workers.
     users         Sends the requests and times the answers.
     run           Warms a cluster up, causes the faults and calculates the figures.
+    tasks         Does the same for agents whose tasks break if a step is refused.
+    launcher      Starts a run in a new process.
 """

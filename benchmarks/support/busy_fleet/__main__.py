@@ -1,4 +1,4 @@
-"""Read the pickled arguments of `measure_faults` from the standard input, and call it in logical time."""
+"""Read the pickled arguments of `launcher.measure` from the standard input, and run them in logical time."""
 
 import os
 import pickle
@@ -8,7 +8,10 @@ from benchmarks.support.busy_fleet import logical_time
 
 if __name__ == "__main__":
     logical_time.install()
-    from benchmarks.support.busy_fleet.run import measure_faults
+    from benchmarks.support.busy_fleet.cases import TaskWorkload
+    from benchmarks.support.busy_fleet.run import Run, measure_faults
+    from benchmarks.support.busy_fleet.tasks import TaskRun
 
-    measure_faults(*pickle.load(sys.stdin.buffer))
+    workload, seed, faults = pickle.load(sys.stdin.buffer)
+    measure_faults(TaskRun if isinstance(workload, TaskWorkload) else Run, workload, seed, faults)
     os._exit(0)  # The cluster is not shut down.

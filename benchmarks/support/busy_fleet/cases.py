@@ -15,6 +15,7 @@ from benchmarks.support.gpu_speed.hardware import STANDBY_MIN_TOKENS
 if TYPE_CHECKING:
     from benchmarks.support.busy_fleet.cluster import Cluster
 
+TENANT = "users"
 LONG_GRACE_S = 300.0
 SPOT_GRACE_S = 25.0
 WORKER_START_S = 30.0
@@ -51,6 +52,7 @@ class Workload:
         idle_s: The time between the prefill of the histories and the users' start, in which standby copies are made.
         ram_gib: The size of each worker's RAM tier.
         standby_min_tokens: The workers' setting. 0 turns standby copies off.
+        stores_kv_cache: If False, the workers have only their devices' prefix caches, like a stock vLLM server.
     """
 
     shape: str
@@ -66,6 +68,20 @@ class Workload:
     idle_s: float = 0.0
     ram_gib: int = 64
     standby_min_tokens: int = 0
+    stores_kv_cache: bool = True
+
+
+@dataclass(frozen=True)
+class TaskWorkload(Workload):
+    """A workload whose users are agents. Each of their tasks has exactly `mean_turns` steps.
+
+    Attributes:
+        marks_steps: Whether requests carry their `task_step`. If not, the routers shed all of them alike.
+        chat_tenants: Each of these tenants also sends short chats.
+    """
+
+    marks_steps: bool = True
+    chat_tenants: tuple[str, ...] = ()
 
 
 _AGENTS = Workload(

@@ -42,7 +42,6 @@ _PORT = 1  # For routers and for peers.
 _EXIT_S = 0.05  # After its drain, a worker has this long to close its tunnels.
 _ROUTER_SETTINGS: dict[str, Any] = {"catalog": "catalog:1"}
 _WORKER_SETTINGS: dict[str, Any] = {
-    "engine": "native",  # An echo worker opens no storage.
     "lanes": 256,
     "max_requests": 512,
     "max_num_batched_tokens": 8_192,
@@ -138,6 +137,7 @@ class Cluster:
         settings = WorkerSettings(
             worker_id=name,
             advertise=address,
+            engine="native" if self._workload.stores_kv_cache else "echo",  # An echo worker opens no storage.
             ram_bytes=ByteSize(self._workload.ram_gib << 30),
             standby_min_tokens=self._workload.standby_min_tokens,
             **_WORKER_SETTINGS,

@@ -24,10 +24,11 @@ from benchmarks.support.busy_fleet.process import raise_failure
 from benchmarks.support.busy_fleet.users import Answer, User
 from benchmarks.support.streams import stalled_s
 
+SAMPLE_INTERVAL_S = 1.0
+
 _HISTORY_UPLOAD_S = 0.05
 _USERS_START_S = 8.0
 _WARM_UP_S = 14.0
-_SAMPLE_INTERVAL_S = 1.0
 
 
 class _StandbySample(NamedTuple):
@@ -41,10 +42,12 @@ class _StandbySample(NamedTuple):
 class Run:
     """A cluster and its users."""
 
+    user_type = User
+
     def __init__(self, workload: Workload, seed: int) -> None:
         self._workload = workload
         self._cluster = Cluster(workload)
-        self._users = [User(workload, seed, number) for number in range(workload.users)]
+        self._users: Sequence[User] = [self.user_type(workload, seed, number) for number in range(workload.users)]
         self._conversations: list[asyncio.Task[None]] = []
         self._stop = asyncio.Event()
 
@@ -112,14 +115,18 @@ class Run:
         return figures
 
     async def _watch(self, samples: list[_StandbySample]) -> None:
-        """Sample the standby copies, and fail if a worker is suspended, since no fault makes one sick."""
+        """Sample the standby copies and check the suspensions, until cancelled."""
         while True:
-            for router in self._cluster.routers:
-                suspended = router.monitor.fleet.suspensions.suspended
-                if suspended:
-                    raise RuntimeError(f"healthy workers are suspended: {suspended}")
+            self._check_suspensions()
             samples.append(_StandbySample(time.monotonic(), *self._cluster.standby_tokens()))
-            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+
+    def _check_suspensions(self) -> None:
+        """Fail if a worker is suspended, since no fault makes one sick."""
+        for router in self._cluster.routers:
+            suspended = router.monitor.fleet.suspensions.suspended
+            if suspended:
+                raise RuntimeError(f"healthy workers are suspended: {suspended}")
 
 
 def _copied_percent(samples: Sequence[_StandbySample]) -> float:
@@ -177,12 +184,12 @@ def _answer_figures(answers: Sequence[Answer], start_s: float, end_s: float) -> 
     }
 
 
-def measure_faults(workload: Workload, seed: int, faults: Sequence[str]) -> None:
+def measure_faults(run_type: type[Run], workload: Workload, seed: int, faults: Sequence[str]) -> None:
     """Print each fault's figures as a line of JSON."""
     logging.basicConfig(level=logging.ERROR)
     gc.disable()  # A collection would close the coroutines of killed processes, and so run their cleanup code.
     random.seed(seed)
-    run = Run(workload, seed)
+    run = run_type(workload, seed)
     LOOP.run_until_complete(run.warm_up())
 
     def measure(fault: str) -> None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Sequence
-from itertools import islice, pairwise
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from itertools import islice, pairwise, repeat
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from benchmarks.support.busy_fleet.cases import Workload
+from benchmarks.support.busy_fleet.cases import TENANT, Workload
 from benchmarks.support.busy_fleet.cluster import WorkerNode
 from segue.contracts.v1 import common_pb2, worker_pb2
 from segue.protocol.messages import (
@@ -30,7 +31,6 @@ from segue_router.api.requests import DEFAULT_TENANT_SALT
 from segue_router.server import Router
 from segue_worker.engines.echo.model import echo_tokens
 
-_TENANT = "users"
 _DEADLINE_MS = 900_000
 _MIN_RETRY_S = 1.0
 _MAX_HISTORY_TOKENS = 100_000
@@ -59,26 +59,35 @@ class Answer:
         self.arrivals: list[Arrival] = []
         self.refusals = 0
         self.workers: set[str] = set()
-        self._request = request
+        self.request = request
         self._outcomes: asyncio.Queue[Delivery] = asyncio.Queue()
 
-    async def receive_from(self, router: Router) -> None:
-        """Submit the request, again after each 429, and wait for its last token.
+    async def receive_from(self, routers: Iterable[Router]) -> bool:
+        """Submit the request to one router after another until it gets no 429, and wait for its last token.
+
+        Each retry waits for the 429's Retry-After.
+
+        Returns:
+            False if every submission got a 429.
 
         Raises:
             RuntimeError: If the request fails in another way, or its tokens are wrong.
         """
-        while True:
-            router.requests.submit(Submission(self._request), self)
+        retry_after_s = 0.0
+        for router in routers:
+            if retry_after_s:
+                await asyncio.sleep(retry_after_s)
+            router.requests.submit(Submission(self.request), self)
             outcome = await self._outcomes.get()
             if isinstance(outcome, CompletedDelivery):
-                break
+                if self.tokens != list(islice(echo_tokens(self.request), self.request.max_new_tokens)):
+                    raise RuntimeError(f"request {self.request.request_id} got wrong tokens")
+                return True
             if self.tokens or not isinstance(outcome, ErrorDelivery) or outcome.code != StatusCode.RESOURCE_EXHAUSTED:
                 raise RuntimeError(f"a request failed after {len(self.tokens)} tokens: {outcome}")
             self.refusals += 1
-            await asyncio.sleep(max(_MIN_RETRY_S, outcome.retry_after_ms / 1e3))
-        if self.tokens != list(islice(echo_tokens(self._request), self._request.max_new_tokens)):
-            raise RuntimeError(f"request {self._request.request_id} got wrong tokens")
+            retry_after_s = max(_MIN_RETRY_S, outcome.retry_after_ms / 1e3)
+        return False
 
     def gaps_s(self, since_s: float, until_s: float, *, only_between_attempts: bool = False) -> list[float]:
         """Return the gaps between two tokens that ended in this period."""
@@ -120,7 +129,7 @@ class User:
         """Compute the history on a worker. This bypasses the routers, which would learn from steps without duration."""
         request = common_pb2.GenerationRequest(
             request_id=self._name,
-            tenant=_TENANT,
+            tenant=TENANT,
             tenant_salt=DEFAULT_TENANT_SALT,
             tokens=self.history.tolist(),
             max_new_tokens=1,
@@ -137,18 +146,8 @@ class User:
         await asyncio.sleep(rng.uniform(0, start_within_s))
         prompt = self.history + self._new_tokens(workload.later_input.draw(rng))
         while not stop.is_set():
-            request = GenerationRequest(
-                request_id=f"{self._name}-{len(self.answers)}",
-                model="echo",
-                tokens=prompt,
-                output_start=len(prompt),
-                max_new_tokens=workload.answer.draw(rng),
-                tenant=_TENANT,
-                deadline_ms=_DEADLINE_MS,
-            )
-            answer = Answer(request)
-            self.answers.append(answer)
-            await answer.receive_from(rng.choice(routers))
+            answer = self._new_answer(prompt, workload.answer.draw(rng))
+            await answer.receive_from(repeat(rng.choice(routers)))
             await asyncio.sleep(rng.expovariate(1 / workload.mean_pause_s))
 
             self.history = prompt + answer.tokens
@@ -156,6 +155,21 @@ class User:
                 prompt = self._new_tokens(workload.first_prompt.draw(rng))
             else:
                 prompt = self.history + self._new_tokens(workload.later_input.draw(rng))
+
+    def _new_answer(self, prompt: TokenIds, max_new_tokens: int, **fields: Any) -> Answer:
+        """Add an answer that is yet to be requested. `fields` override those of its request."""
+        request = GenerationRequest(
+            request_id=f"{self._name}-{len(self.answers)}",
+            model="echo",
+            tokens=prompt,
+            output_start=len(prompt),
+            max_new_tokens=max_new_tokens,
+            tenant=TENANT,
+            deadline_ms=_DEADLINE_MS,
+        )
+        answer = Answer(replace(request, **fields))
+        self.answers.append(answer)
+        return answer
 
     def _new_tokens(self, count: int) -> TokenIds:
         return TokenIds.from_bytes(self._token_rng.integers(10, 50_000, count, dtype=np.uint32).tobytes())
