@@ -4,14 +4,13 @@ Real routers and two real workers run in logical time (`support/busy_fleet`). A 
 22,000 tokens. A step adds about 700, gets 150, and is followed by a pause of 2 s. An agent retries a 429 twice, as the
 official SDKs do, and then gives its task up and starts another. A task is broken if it had begun by then.
 
-In the cases of the table `reclaim`, one worker drains within 25 s and is not replaced. The figures cover the next ten
-minutes. A short chat of the agents' tenant arrives every 4 s, and is not retried. Each case runs twice: with requests
-that carry their place in a task, and with requests that do not, which the routers shed alike.
+In the cases of the table `reclaim`, one worker drains within 25 s and is not replaced. A short chat of the agents'
+tenant arrives every 4 s, and is not retried. With two routers, a second tenant sends as many chats. Each case runs
+`by-step`, with requests that carry their place in a task, and `alike`, with requests that do not.
 
-    hybrid-1, hybrid-2   40 agents on the hybrid shape, with one router or two
-    8b-1, 8b-2           44 agents on the 8B shape
-    two-tenants          As hybrid-2, and a second tenant sends as many chats.
-    no-cache             24 agents on the hybrid shape, with one router and no stored KV cache
+    hybrid-1, hybrid-2   40 agents on the hybrid shape, with one router or two, for ten minutes
+    8b-1, 8b-2           44 agents on the 8B shape, for five minutes
+    no-cache             24 agents on the hybrid shape, with one router and no stored KV cache, for ten minutes
 
 The table `contexts` has no fault and no chats. It gives the steps per minute of ever more agents on the hybrid shape,
 over three minutes, with the stored KV cache and without.
@@ -41,15 +40,16 @@ HYBRID = TaskWorkload(
     mean_turns=15,
     mean_pause_s=2.0,
     min_duration_s=600.0,
+    routers=1,
     chat_tenants=(TENANT,),
 )
+_8B = replace(HYBRID, shape="8b", users=44, min_duration_s=300.0)
 RECLAIMS = {
-    "hybrid-1": replace(HYBRID, routers=1),
-    "hybrid-2": HYBRID,
-    "8b-1": replace(HYBRID, shape="8b", users=44, routers=1),
-    "8b-2": replace(HYBRID, shape="8b", users=44),
-    "two-tenants": replace(HYBRID, chat_tenants=(TENANT, "other")),
-    "no-cache": replace(HYBRID, users=24, routers=1, stores_kv_cache=False),
+    "hybrid-1": HYBRID,
+    "hybrid-2": replace(HYBRID, routers=2, chat_tenants=(TENANT, "other")),
+    "8b-1": _8B,
+    "8b-2": replace(_8B, routers=2, chat_tenants=(TENANT, "other")),
+    "no-cache": replace(HYBRID, users=24, stores_kv_cache=False),
 }
 AGENT_COUNTS = (12, 24, 48, 88)
 
@@ -65,7 +65,7 @@ def _cases() -> dict[str, Case]:
         cases[f"reclaim/{name}/alike"] = Case(replace(workload, marks_steps=False), "drain")
         cases[f"reclaim/{name}/by-step"] = Case(workload, "drain")
     for agents in AGENT_COUNTS:
-        workload = replace(HYBRID, users=agents, routers=1, min_duration_s=180.0, chat_tenants=())
+        workload = replace(HYBRID, users=agents, min_duration_s=180.0, chat_tenants=())
         cases[f"contexts/{agents}/stored"] = Case(workload, "none")
         cases[f"contexts/{agents}/not-stored"] = Case(replace(workload, stores_kv_cache=False), "none")
     return cases

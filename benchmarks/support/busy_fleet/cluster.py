@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock, patch
 
+from cachetools import LRUCache, cached
 from pydantic import ByteSize
 
 from benchmarks.support.busy_fleet.cases import Workload
@@ -21,8 +22,11 @@ from benchmarks.support.busy_fleet.transfers import NETWORK, Bucket, MemoryS3Cli
 from benchmarks.support.gpu_speed.hardware import SHAPES
 from benchmarks.support.gpu_speed.network import Link
 from benchmarks.support.gpu_speed.scaling import scale_storage
+from segue.protocol.catalog_facts import Model
+from segue.protocol.messages import GenerationRequest
 from segue.service.lifecycle import Service
 from segue.tunnel import Carrier
+from segue_router.routing.match import HashedPrompt, hash_prompt
 from segue_router.server import Router
 from segue_router.settings import RouterSettings
 from segue_router.tunnel_pool.core.model import Endpoint
@@ -83,6 +87,12 @@ async def _start_without_purges(worker: Worker, service: Service, client: object
     storage.cleanup_version = lambda owner: ""
 
 
+@cached(LRUCache(256), key=lambda model, request: (model.fingerprint, request.request_id, len(request.tokens)))
+def _hash_prompt_once(model: Model, request: GenerationRequest) -> HashedPrompt:
+    """Save the CPU time of hashing a waiting request for each of its plans."""
+    return hash_prompt(model, request)
+
+
 class Cluster:
     """The routers and workers of one model. It patches Segue's modules, so a Python process can have only one.
 
@@ -112,6 +122,7 @@ class Cluster:
             "segue.portability.prefer_huge_pages": Mock(),  # They would be slow to copy after a fork.
             "segue.portability.set_thread_niceness": Mock(),
             "segue.service.version.check_server": AsyncMock(),
+            "segue_router.planner.hash_prompt": _hash_prompt_once,
             "segue_router.server.open_catalog_channel": open_catalog_channel,
             "segue_router.workers.tunnels.WorkerTunnels._connect": lambda *args: self._open_tunnel(*args),
             "segue_worker.kv_transfer.standby.copies.read_into_ram": self._read_for_copy,
