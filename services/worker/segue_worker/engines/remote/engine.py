@@ -46,7 +46,6 @@ from segue.protocol.messages import (
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.supervision import spawn
-from segue.token_ids import TokenIds
 from segue_worker.engines.base import (
     CheckpointRange,
     ChunkLoad,
@@ -78,13 +77,12 @@ from segue_worker.engines.remote.health import HealthMonitor
 from segue_worker.engines.remote.model_list import ModelListMonitor
 from segue_worker.engines.remote.prefixes import DEFAULT_CHUNKS, RecentPrefixes
 from segue_worker.engines.remote.ranks import Job, Rank, Ranks
-from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS, is_test_prompt
+from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS, build_test_prompt, is_test_prompt
 from segue_worker.read_cost import CostMeter, ReadCost
 
 log = get_logger(__name__)
 
 _DECODE_SAMPLE_TOKENS = 32  # Tokens arrive in bursts, so a step's time is taken as the mean of this many gaps.
-_WARMUP_PROMPT_TOKENS = 512
 _WARMUP_RUNS = 2
 _MAX_SERVER_EVENTS_PER_STEP = 256
 """The most server-sent events to receive for each decode step, because one core reads fewer than 10,000 a second.
@@ -179,16 +177,9 @@ class RemoteEngine:
     async def _time_test_prompt(self, rank: Rank) -> int:
         """Time one answer to a prompt with a random salt, and return the cached tokens that the server reports."""
         vocab = self._info.model.vocab_size
-        length = min(_WARMUP_PROMPT_TOKENS, self._info.model.max_context // 2)
-        request = GenerationRequest(
-            request_id="warm-up",
-            model="",
-            tokens=TokenIds((vocab // 2,) * length),
-            output_start=length,
-            max_new_tokens=WARMUP_NEW_TOKENS,
-            tenant="",
-            tenant_salt=secrets.token_hex(32),
-        )
+        test_prompt = build_test_prompt(self._info.model.max_context, vocab)
+        request = replace(test_prompt, max_new_tokens=WARMUP_NEW_TOKENS, tenant_salt=secrets.token_hex(32))
+        length = len(request.tokens)
         model = self._server.models[self._info.model.fingerprint]
         body = request_body(request, vocab, seeded=True) | {"model": model.name}
 
