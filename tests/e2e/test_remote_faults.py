@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
 import pytest
 from tokenizers import Tokenizer
@@ -32,6 +33,7 @@ TIMEOUT_S = 500.0
 ARRIVAL_INTERVAL_S = 0.25
 PROMPT_TOKENS = 40
 _SEEDS = itertools.count()
+_Server = TypeVar("_Server", bound=ScriptedServer)
 
 
 @dataclass
@@ -66,6 +68,23 @@ async def in_front_of(folder: Path, urls: Sequence[str], router_settings: Mappin
         deployment.http.timeout = TIMEOUT_S
         await deployment.wait_until_healthy()
         yield Front(deployment, blamed)
+
+
+@asynccontextmanager
+async def two_scripted_servers(
+    folder: Path, server_type: type[_Server]
+) -> AsyncIterator[tuple[Front, _Server, _Server]]:
+    """Write a model to `folder`, and run two servers of it with a cluster in front of them."""
+    write_tiny_without_weights(folder)
+    tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+    first = server_type(tokenizer, str(folder))
+    second = server_type(tokenizer, str(folder))
+    async with (
+        listening(first),
+        listening(second),
+        in_front_of(folder, [first.url, second.url], RELAXED_ROUTER_SETTINGS) as front,
+    ):
+        yield front, first, second
 
 
 def set_no_coverage_wait(wait_s: float, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -177,14 +196,7 @@ class Responder:
 
 
 async def test_on_scripted_servers_only_a_crash_makes_a_suspect(tmp_path: Path) -> None:
-    write_tiny_without_weights(tmp_path)
-    tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
-    async with (
-        listening(ScriptedServer(tokenizer, str(tmp_path))) as first,
-        listening(ScriptedServer(tokenizer, str(tmp_path))) as second,
-        in_front_of(tmp_path, [first.url, second.url], RELAXED_ROUTER_SETTINGS) as front,
-        asyncio.TaskGroup() as tasks,
-    ):
+    async with two_scripted_servers(tmp_path, ScriptedServer) as (front, first, second), asyncio.TaskGroup() as tasks:
         responders = [Responder(first), Responder(second)]
         responding = [tasks.create_task(responder.run()) for responder in responders]
         first.automatic = False

@@ -10,12 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from tokenizers import Tokenizer
 
 from segue_cli.demo.admin_client import read_metric
 from segue_cli.embedded.children import Child
 from segue_cli.embedded.polling import poll
-from segue_worker.models.tiny import write_tiny_without_weights
 from tests.e2e.support import kill, print_log
 from tests.e2e.test_remote_faults import (
     PROMPT_TOKENS,
@@ -26,8 +24,9 @@ from tests.e2e.test_remote_faults import (
     in_front_of,
     set_no_coverage_wait,
     steady_arrivals,
+    two_scripted_servers,
 )
-from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer, listening
+from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS
 from tests.support.engines import VLLM_032_V1, VLLM_036, VllmBuild, distinct
 from tests.support.polling import until
@@ -74,13 +73,7 @@ class BoundedServer(ScriptedServer):
 
 
 async def test_on_scripted_servers_neither_full_queues_nor_a_restart_fail_a_request(tmp_path: Path) -> None:
-    write_tiny_without_weights(tmp_path)
-    tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
-    async with (
-        listening(BoundedServer(tokenizer, str(tmp_path))) as first,
-        listening(BoundedServer(tokenizer, str(tmp_path))) as second,
-        in_front_of(tmp_path, [first.url, second.url], RELAXED_ROUTER_SETTINGS) as front,
-    ):
+    async with two_scripted_servers(tmp_path, BoundedServer) as (front, first, second):
         async with steady_arrivals(front, max_tokens=2) as traffic:
             first.running = []
             second.running = []
