@@ -1,4 +1,4 @@
-"""A model folder without weights, and a scripted server of that model."""
+"""A model folder without weights, a scripted server of that model, and the errors that would stop its worker."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from pathlib import Path
 import pytest
 from tokenizers import Tokenizer
 
-from segue_worker.engines.remote import client
+from segue.supervision import handle_crashes
+from segue_worker.engines.remote import client, health
 from segue_worker.models.tiny import write_tiny_without_weights
 from tests.services.worker.engines.driver import Driver
 from tests.services.worker.engines.remote.jobs import driving
 from tests.services.worker.engines.remote.scripted_server import ScriptedServer, listening
+
+_NEVER_S = 1_000.0
 
 
 @pytest.fixture(scope="session")
@@ -38,3 +41,16 @@ async def server(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 async def driver(server: ScriptedServer) -> AsyncIterator[Driver]:
     async with driving(server) as driver:
         yield driver
+
+
+@pytest.fixture
+async def exits(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[BaseException]]:
+    """The errors that would stop the worker. No timeout expires unless a test shortens it."""
+    monkeypatch.setattr(health, "_INTERVAL_S", 0.01)
+    monkeypatch.setattr(health, "_RETRY_S", 0.01)
+    for name in ("_MAX_SILENCE_S", "_MAX_JOB_DELAY_S", "_SHUTDOWN_S"):
+        monkeypatch.setattr(health, name, _NEVER_S)
+    monkeypatch.setattr(client, "_RECONNECT_FOR_S", _NEVER_S)
+    errors: list[BaseException] = []
+    with handle_crashes(lambda _, error: errors.append(error)):
+        yield errors

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
 from unittest.mock import AsyncMock
 
 import pytest
 
 from segue.protocol.messages import FinishReason
-from segue.supervision import handle_crashes
 from segue_worker.engines.base import JobStarted
 from segue_worker.engines.remote import client, health
 from segue_worker.engines.remote.completions import ServerError
@@ -21,21 +19,9 @@ from tests.services.worker.engines.remote.jobs import ending, start
 from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer
 from tests.support.polling import until
 
-NEVER_S = 1_000.0
+pytestmark = pytest.mark.usefixtures("exits")
+
 DEAD_ENGINE = (503, "")
-
-
-@pytest.fixture(autouse=True)
-async def exits(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[BaseException]]:
-    """The errors that would stop the worker. No timeout expires unless a test shortens it."""
-    monkeypatch.setattr(health, "_INTERVAL_S", 0.01)
-    monkeypatch.setattr(health, "_RETRY_S", 0.01)
-    for name in ("_MAX_SILENCE_S", "_MAX_JOB_DELAY_S", "_SHUTDOWN_S"):
-        monkeypatch.setattr(health, name, NEVER_S)
-    monkeypatch.setattr(client, "_RECONNECT_FOR_S", NEVER_S)
-    errors: list[BaseException] = []
-    with handle_crashes(lambda _, error: errors.append(error)):
-        yield errors
 
 
 async def in_prefill(driver: Driver, server: ScriptedServer) -> tuple[Run, Call]:

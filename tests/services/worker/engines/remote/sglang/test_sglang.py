@@ -6,33 +6,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tokenizers import Tokenizer
 
 from segue.protocol.messages import FinishReason, Sampling
 from segue.service.errors import StartError
 from segue.supervision import handle_crashes
 from segue_worker.engines.base import JobStarted
-from segue_worker.engines.remote import client, health
+from segue_worker.engines.remote import health
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.remote.jobs import driving, ending, start
-from tests.services.worker.engines.remote.scripted_server import listening
 from tests.services.worker.engines.remote.scripted_sglang import NOT_READY, ScriptedSglang, refuse
 from tests.services.worker.engines.remote.test_answer import overtake
 from tests.support.polling import until
 
 EOS = 1
 STOP = 2
-
-
-@pytest.fixture
-async def server(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScriptedSglang]:
-    monkeypatch.setattr(client, "_GET_TIMEOUT_S", 100.0)
-    async with listening(ScriptedSglang(Tokenizer.from_file(str(folder / "tokenizer.json")), str(folder))) as server:
-        yield server
 
 
 async def test_the_url_is_enough_to_find_the_model_and_its_limits(server: ScriptedSglang, folder: Path) -> None:

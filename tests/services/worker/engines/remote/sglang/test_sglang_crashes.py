@@ -1,6 +1,5 @@
 """SGLang reports no crash, so every end other than an orderly shutdown names the prompts that it was computing."""
 
-# ruff: noqa: F811
 from __future__ import annotations
 
 import pytest
@@ -10,9 +9,9 @@ from segue_worker.engines.remote import health
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.remote.jobs import ending, start
 from tests.services.worker.engines.remote.scripted_sglang import NOT_READY, ScriptedSglang
-from tests.services.worker.engines.remote.test_health import exits  # noqa: F401
-from tests.services.worker.engines.remote.test_sglang import server  # noqa: F401
 from tests.support.polling import until
+
+pytestmark = pytest.mark.usefixtures("exits")
 
 
 async def test_a_connection_that_closes_in_prefill_may_be_a_crash(
