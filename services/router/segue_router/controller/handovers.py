@@ -90,7 +90,7 @@ class Handovers:
     """The handovers of one router. Times are milliseconds on the router's clock.
 
     Attributes:
-        leaving: The latest report of the `draining` and `unresponsive` worker processes. `in` tests for either kind.
+        leaving: The latest report of the draining, slow and unresponsive worker processes. `in` tests for any kind.
     """
 
     def __init__(self) -> None:

@@ -203,7 +203,7 @@ class WorkerView:
 class LeavingWorkers:
     """The worker processes whose streams should be handed over. Each report to the router machine replaces the last."""
 
-    draining: tuple[WorkerProcess, ...] = ()
+    draining_or_slow: tuple[WorkerProcess, ...] = ()  # Their streams still get tokens.
     unresponsive: tuple[WorkerProcess, ...] = ()
     staying_workers: int = 0  # The number of workers that take requests.
     # A part of `unresponsive`, limited to variants with a staying worker.
@@ -212,10 +212,10 @@ class LeavingWorkers:
     @property
     def processes(self) -> tuple[WorkerProcess, ...]:
         """All of them. The unresponsive ones come first, because their streams are stalled."""
-        return tuple(dict.fromkeys(self.unresponsive + self.draining))
+        return tuple(dict.fromkeys(self.unresponsive + self.draining_or_slow))
 
     def __contains__(self, process: WorkerProcess | None) -> bool:
-        return process in self.draining or process in self.unresponsive
+        return process in self.draining_or_slow or process in self.unresponsive
 
 
 class Fleet:
@@ -266,18 +266,18 @@ class Fleet:
         return not (view.draining or view.unresponsive or view.worker in self.suspensions.suspended)
 
     def leaving(self) -> LeavingWorkers:
-        """Return the worker processes that are draining or unresponsive.
+        """Return the worker processes that are draining, suspended for being slow, or unresponsive.
 
-        A worker counts as draining if it is unlisted, or is suspended for being slow.
+        An unlisted worker counts as draining.
         """
         views = self._views.values()
         slow = set(self.suspensions.slow).intersection(self.suspensions.suspended)
-        draining = [view for view in views if view.heartbeat.draining or view.unlisted or view.worker in slow]
+        draining_or_slow = [view for view in views if view.heartbeat.draining or view.unlisted or view.worker in slow]
         staying = [view for view in views if self.takes_requests(view)]
         served = {fingerprint for view in staying for fingerprint in view.heartbeat.models}
         expired = [view for view in views if view.engine_expired and served.intersection(view.heartbeat.models)]
         return LeavingWorkers(
-            draining=tuple(view.process for view in draining),
+            draining_or_slow=tuple(view.process for view in draining_or_slow),
             unresponsive=tuple(view.process for view in views if view.unresponsive),
             staying_workers=len(staying),
             engine_expired=tuple(view.process for view in expired),

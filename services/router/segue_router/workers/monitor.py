@@ -95,7 +95,7 @@ class WorkerMonitor:
         self._tunnels: dict[int, _OpenTunnel] = {}  # By tunnel id.
         self._unidentified: dict[int, _OpenTunnel] = {}  # The tunnels that have no `reported_epoch` yet.
         self._served: set[tuple[str, str]] = set()  # The (fingerprint, tokenizer) pairs that have a ready worker.
-        self._leaving = LeavingWorkers()  # The draining and unresponsive workers at the last check.
+        self._leaving = LeavingWorkers()  # The draining, slow and unresponsive workers at the last check.
         # For each worker id, the epoch whose loss has been logged. Its next heartbeat removes the entry.
         self._reported_lost_epochs: LRUCache[str, int] = LRUCache(config.workers_remembered)
 
@@ -230,7 +230,7 @@ class WorkerMonitor:
             self._feed(CapacityFreed(max(1, free_lanes)))
 
     def _report_leaving_workers(self) -> None:
-        """Send the machine the draining and unresponsive workers. Each report also lets it retry their handovers."""
+        """Send the machine the workers that are leaving. Each report also lets it retry their handovers."""
         self.fleet.set_unresponsive(self.tracker.unresponsive(self.listening_ms()))
         before = self._leaving
         self._leaving = self.fleet.leaving()

@@ -46,7 +46,7 @@ from segue_router.routing.plan import ObstacleKind
 from tests.services.router.controller.driver import Driver, candidate_on
 
 OLD = WorkerProcess("old", 1)
-DRAINING = LeavingWorkers(draining=(OLD,), staying_workers=1)
+DRAINING = LeavingWorkers(draining_or_slow=(OLD,), staying_workers=1)
 UNRESPONSIVE = LeavingWorkers(unresponsive=(OLD,), staying_workers=1)
 READY = candidate_on("new", Tier.GPU, cached=3)
 BUSY = replace(READY, queue_ms=5_000.0)
@@ -151,7 +151,7 @@ def test_a_successor_that_comes_no_closer_takes_over_all_the_same() -> None:
 
 @pytest.mark.parametrize(
     "workers",
-    [replace(DRAINING, draining=(OLD, READY.process)), replace(DRAINING, unresponsive=(READY.process,))],
+    [replace(DRAINING, draining_or_slow=(OLD, READY.process)), replace(DRAINING, unresponsive=(READY.process,))],
     ids=["draining", "unresponsive"],
 )
 def test_a_stream_does_not_switch_to_a_successor_that_has_begun_to_leave(workers: LeavingWorkers) -> None:

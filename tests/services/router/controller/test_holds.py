@@ -27,7 +27,7 @@ from tests.services.router.controller.driver import PREDICTED_TTFT_MS, Driver, c
 
 FULL = Plan(obstacle=Obstacle(ObstacleKind.NO_CAPACITY, "full"), workers_to_hold=("a",))
 NO_WORKER = Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, "none", max_wait_ms=600_000.0))
-DRAINING = LeavingWorkers(draining=(WorkerProcess("old", 1),), staying_workers=1)
+DRAINING = LeavingWorkers(draining_or_slow=(WorkerProcess("old", 1),), staying_workers=1)
 
 
 def fits_on(*workers: str, **fields: Any) -> Plan:

@@ -56,7 +56,7 @@ class Site:
 def test_a_slow_worker_loses_its_streams_and_gets_no_request_until_it_has_recovered() -> None:
     site = Site(SLOW, HEALTHY, HEALTHY)
     assert site.run(seconds=600) == ["w0"]
-    assert [process.worker for process in site.fleet.leaving().draining] == ["w0"]
+    assert [process.worker for process in site.fleet.leaving().draining_or_slow] == ["w0"]
     assert "w0" not in site.ranked()
     assert site.to_measure == ["w0"]
 
@@ -114,7 +114,7 @@ def test_a_suspended_worker_takes_requests_again_if_it_is_the_only_survivor() ->
     assert site.run() == ["w0"]
     site.reports["w1"]["draining"] = True
     assert site.run() == []
-    assert [process.worker for process in site.fleet.leaving().draining] == ["w1"]
+    assert [process.worker for process in site.fleet.leaving().draining_or_slow] == ["w1"]
 
 
 def test_at_most_a_third_of_the_workers_are_suspended() -> None:
