@@ -111,6 +111,11 @@ _ECHO_SERVERS = {"benchmarks.support.servers.run_cluster": _on_echo}
 # `decode_rate` rejects streams that did not overlap, so it gets a test of its own.
 _ANY_DECODE_RATE = {"decode_rate": lambda _streams: 1.0}
 
+
+def _with_two_agents(case: Any) -> Any:
+    return case._replace(workload=replace(case.workload, users=2, min_duration_s=30.0))
+
+
 RUNS = {
     "agent_overhead": SmallRun(
         "--rounds 1 --systems segue segue-images",
@@ -202,6 +207,11 @@ RUNS = {
         "--rounds 1 --seconds 1 --workers 2 --agents 2 --shared-tokens 600 --task-tokens 100 --output-tokens 4",
         ("systems", "routed", "answer_s", "median"),
         {"TOOL_TIME_RANGE_S": (0.1, 0.2)},
+    ),
+    "tasks": SmallRun(
+        "--cases reclaim/hybrid-1/by-step --seeds 1",
+        ("cases", "reclaim/hybrid-1/by-step", "steps_per_min", "median"),
+        wrappers={"CASES": lambda full: {name: _with_two_agents(case) for name, case in full.items()}},
     ),
     "trace_replay": SmallRun(
         "chat --limit 20 --policy segue --shape 8b --load 0.6 --routers 1 --seeds 1",

@@ -1,6 +1,7 @@
 """The commands `segue decisions list` and `show`, which read decision records from the catalog.
 
 A router writes one record for each plan, so a request that was resumed or planned again has several records.
+A request that was shed has one more, which says why.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ import pytest
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
 from segue_cli.dashboard.explanation import explain
+from tests.cli.decisions.support import shed_record
 
 
 def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> decisions_pb2.DecisionRecord:
@@ -22,6 +23,7 @@ def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> decisions
     [
         (decision([50, 900, 400]), "w0 had the lowest score: 50 ms against 400 ms on w2."),
         (decision([51, 50]), "w0 won a tie"),
+        (shed_record(), "The router shed the request: no room."),
         (decision([50]), "w0 was the only worker"),
         (decision([50], pruned=[{"reason": "not-preferred", "count": 1}]), "w0 had just computed this input"),
         (decision([900, 50], avoid=["w1"]), "w0 was chosen because w1 had just failed this request or was held"),

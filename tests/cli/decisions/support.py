@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from segue.contracts.v1 import decisions_pb2
-from segue.protocol.messages import DeclineReason, Timings, Usage
+from segue.protocol.messages import DeclineReason, TaskStep, Timings, Usage
 from segue_router.controller.effects import AttemptRecord, Decision, Outcome
 from segue_router.decisions.records import to_record
 from tests.services.router.routing.support import random_case
@@ -46,5 +46,24 @@ def random_record(seed: int, workers: int = 20, avoid: tuple[str, ...] = ()) -> 
         attempts=(declined, completed),
         avoid=avoid,
         revision=5,
+    )
+    return to_record(decision, router="router", decided_ms=1_000)
+
+
+def shed_record() -> decisions_pb2.DecisionRecord:
+    """Record the refusal of a task's first step."""
+    decision = Decision(
+        request_id="refused",
+        plan_id=1,
+        tenant="acme",
+        model="m",
+        prompt_tokens=100,
+        resumed_at=0,
+        decided_ms=0.0,
+        ranked=(),
+        pruned=(),
+        attempts=(),
+        task_step=TaskStep.FIRST,
+        shed_reason="no room",
     )
     return to_record(decision, router="router", decided_ms=1_000)

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from segue.contracts.v1 import decisions_pb2
 from segue_cli.decisions.app import app
-from tests.cli.decisions.support import random_record
+from tests.cli.decisions.support import random_record, shed_record
 from tests.services.catalog.support.server import RunningCatalog
 
 NOW_MS = round(time.time() * 1_000)
@@ -88,6 +88,16 @@ async def test_show_prints_every_term_of_every_candidate(cli: Cli, records: list
     assert "→1" in text and "→2" in text and "revision 5" in text
     assert "missing" in await cli.text("show missing", exit_code=1)
     assert "no plan 7" in await cli.text("show r0 --plan 7", exit_code=1)
+
+
+async def test_a_shed_request_is_listed_and_shown_with_its_step(
+    cli: Cli, catalog: RunningCatalog, records: list[decisions_pb2.DecisionRecord]
+) -> None:
+    await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=[shed_record()]))
+    (document,) = await cli.json("list --reason shed")
+    assert (document["request_id"], document["task_step"], document["shed_reason"]) == ("refused", "first", "no room")
+    assert "shed (first step)" in await cli.text("list")
+    assert "task first step shed no room" in " ".join((await cli.text("show refused")).split())
 
 
 async def test_usage_and_connection_errors_are_explained() -> None:

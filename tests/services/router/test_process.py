@@ -111,7 +111,7 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm() -> No
                 assert route.attributes["segue.request_id"] == submitted.request_id and route.error is None
                 exported = (await http.get(f"{metrics}/metrics")).text
                 for pattern in (
-                    r'segue_router_requests_total\{outcome="completed"\} 1\.0',
+                    r'segue_router_requests_total\{outcome="completed",task_step="none"\} 1\.0',
                     r'segue_router_attempts_total\{outcome="completed"\} 1\.0',
                     r'segue_router_declines_total\{reason="queue_longer"\} 0\.0',
                     r'segue_router_ttft_seconds_count\{tier="none"\} 1\.0',

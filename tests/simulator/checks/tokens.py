@@ -8,6 +8,7 @@ from segue.protocol.messages import (
     ErrorDelivery,
     FinishReason,
     StatusCode,
+    TaskStep,
     TokenRun,
     TokensDelivery,
 )
@@ -51,6 +52,9 @@ def check_delivery(spec: RequestSpec, delivery: Delivery | TokenRun, delivered: 
         case ErrorDelivery():
             if delivered and delivery.code in _ADMISSION_ERRORS:
                 raise violated(f"{spec.name} was rejected with {delivery.code.name} after {delivered} tokens")
+            is_shed_for_wait = delivery.code is StatusCode.RESOURCE_EXHAUSTED and "already wait" not in delivery.message
+            if is_shed_for_wait and spec.task_step == TaskStep.LATER:
+                raise violated(f"{spec.name} is a later step, but was shed for its wait: {delivery.message}")
             return
     if (delivery.usage.prompt_tokens, delivery.usage.generated_tokens) != (spec.prompt_tokens, delivered):
         raise violated(f"{spec.name} has {delivered} tokens but reports {delivery.usage}")

@@ -79,6 +79,7 @@ class RequestSpec:
         crashes_at: If not 0, a worker crashes instead of generating the output token with this index.
         kills_container: Whether those crashes kill the whole worker, which then sends no crash report.
         non_preemptible: Whether a worker must not preempt the request for another request, once it has a token.
+        task_step: The number of its `TaskStep`.
     """
 
     name: str
@@ -98,6 +99,7 @@ class RequestSpec:
     crashes_at: int = 0
     kills_container: bool = False
     non_preemptible: bool = False
+    task_step: int = 0
 
     @property
     def prompt_tokens(self) -> int:

@@ -13,7 +13,7 @@ from zlib import crc32
 from segue.continuation import chain
 from segue.continuation.chunking import CHUNK_TOKENS, NATIVE_CHUNKING
 from segue.protocol.catalog_facts import LayerGroup, Model
-from segue.protocol.messages import FinishReason, GenerationRequest
+from segue.protocol.messages import FinishReason, GenerationRequest, TaskStep
 from segue.token_ids import TokenIds
 from tests.simulator.core.schedule import RequestSpec
 
@@ -82,4 +82,5 @@ def build_request(spec: RequestSpec, delivered: tuple[int, ...], deadline_ms: in
         priority=spec.priority,
         interrupted=bool(delivered),
         non_preemptible=spec.non_preemptible,
+        task_step=TaskStep(spec.task_step),
     )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from segue.protocol.messages import LONG_CONVERSATION_TOKENS
+from segue.protocol.messages import LONG_CONVERSATION_TOKENS, TaskStep
 from tests.simulator.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from tests.simulator.nodes.planner import PlanDefect
 
@@ -90,7 +90,8 @@ def generate(seed: int) -> Schedule:
         schedule = _add_crashes(rng, schedule)
     if rng.random() < 0.1:  # The default limit is too long for any request of a schedule to be shed.
         schedule = replace(schedule, settings=replace(schedule.settings, max_queue_wait_ms=300.0))
-    return schedule
+    steps = tuple(replace(request, task_step=rng.choice(tuple(TaskStep)).value) for request in schedule.requests)
+    return replace(schedule, requests=steps)
 
 
 def _settings(rng: random.Random, large_cache: bool) -> Settings:

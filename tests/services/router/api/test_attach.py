@@ -41,7 +41,7 @@ async def test_a_cancel_reaches_the_worker_and_is_answered_once() -> None:
         await asyncio.wait_for(job.cancelled.wait(), TIMEOUT_S)
         job.result()
         await harness.wait_idle()
-        assert harness.metric("requests_total", outcome="cancelled") == 1
+        assert harness.metric("requests_total", outcome="cancelled", task_step="none") == 1
 
 
 async def test_closing_a_route_or_tunnel_cancels_its_requests() -> None:
@@ -200,7 +200,7 @@ async def test_drain_closes_tunnels_after_the_grace_period(grace_s: float) -> No
         job.delta(count=1)
         await stream.until(tokens=1)
         await asyncio.wait_for(harness.router.drain(grace_s), TIMEOUT_S)
-        assert harness.metric("requests_total", outcome="cancelled") == 1
+        assert harness.metric("requests_total", outcome="cancelled", task_step="none") == 1
         # A cancelled delivery would end the client's stream, which the ingress must resume instead.
         assert (await closed(stream)).reason is CloseReason.SHUTDOWN
         await asyncio.wait_for(job.ended.wait(), TIMEOUT_S)

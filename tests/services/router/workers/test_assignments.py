@@ -67,7 +67,7 @@ async def test_successful_request_is_delivered_and_measured() -> None:
         decision = harness.decisions[-1]
         assert [record.outcome for record in decision.attempts] == [Outcome.COMPLETED]
         assert decision.attempts[0].measured_ttft_ms is not None
-        assert harness.metric("requests_total", outcome="completed") == 1
+        assert harness.metric("requests_total", outcome="completed", task_step="none") == 1
         assert harness.metric("attempts_total", outcome="completed") == 1
         assert len(harness.worker.jobs) == 1
         assert harness.metric("ttft_seconds_count", tier="none") == 1
@@ -183,7 +183,7 @@ async def test_two_crash_reports_fail_the_request_and_log_its_owner(
         again = await (await harness.ingress.submit(request())).end()
         assert isinstance(again, ErrorDelivery) and again.code is StatusCode.FAILED_PRECONDITION
         assert third.jobs == []
-        assert harness.metric("requests_total", outcome="failed_precondition") == 2
+        assert harness.metric("requests_total", outcome="failed_precondition", task_step="none") == 2
         owner = tenancy.owner(submitted.tenant_salt or requests.DEFAULT_TENANT_SALT)
         logged.warning.assert_called_once_with(ANY, owner=owner, request_id=submitted.request_id)
         assert harness.router.monitor.losses == {"engine": 2}

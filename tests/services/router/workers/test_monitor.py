@@ -59,7 +59,7 @@ async def test_a_stream_leaves_a_worker_that_has_missed_a_heartbeat() -> None:
         assert not monitor.losses
         assert harness.metric("attempts_total", outcome="handed-over") == 1
         assert harness.metric("attempts_total", outcome="completed") == 1
-        assert harness.metric("requests_total", outcome="completed") == 1
+        assert harness.metric("requests_total", outcome="completed", task_step="none") == 1
 
 
 async def test_a_worker_that_sends_tokens_but_no_heartbeats_is_alive() -> None:

@@ -163,7 +163,7 @@ async def test_result_waits_for_the_heartbeat_it_overtook(event: str) -> None:
         job.result(heartbeat=worker._sequence + 1)
         if event != "nothing":
             await until(lambda: sum(map(len, order._waiters.values())) == 1, "the result is held back")
-            assert harness.metric("requests_total", outcome="completed") == 0
+            assert harness.metric("requests_total", outcome="completed", task_step="none") == 0
         if event == "the heartbeat":
             worker.send_heartbeat()
         elif event == "the loss of its tunnel":
