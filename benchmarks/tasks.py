@@ -91,6 +91,7 @@ _COLUMNS = {
         "Steps/min": ("steps_per_min", 0),
         "Later step's TTFT: median, s": ("later_median_ttft_s", 0),
         "Broken": ("broken", 0),
+        "Not begun": ("not_begun", 0),
     },
 }
 

@@ -204,7 +204,7 @@ class ClusterReader:
     async def _read_catalog(self, catalog: Target) -> None:
         """Read the model names and the latest decision records. An error is kept for as long as a result would be."""
         from_ms = round((time.time() - _MAX_RECORD_AGE_S) * 1_000)
-        query = decisions_pb2.ListDecisionsRequest(from_ms=from_ms, page_size=_MAX_RECORDS)
+        query = decisions_pb2.ListDecisionsRequest(from_ms=from_ms, shed=False, page_size=_MAX_RECORDS)
         try:
             models = await self._catalog.ListModels(registration_pb2.ListModelsRequest(), timeout=RPC_TIMEOUT_S)
             self._model_names = {
@@ -277,16 +277,15 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
 
 
 def summarize_traffic(records: Iterable[decisions_pb2.DecisionRecord]) -> Traffic:
-    """Summarize decision records, counting each request once.
+    """Summarize decision records that have attempts, counting each request once.
 
     A request has a further record for each later slice and each resume. Those find their own earlier tokens in the
     cache, and would inflate the hit rate. So the tokens and the TTFT come from the record that began the answer, and
-    only the outcome comes from the last record. The records of shedding concern no worker, and are left out.
+    only the outcome comes from the last record.
     """
     last_outcomes: dict[str, str] = {}
     first_records: dict[str, decisions_pb2.DecisionRecord] = {}
-    offered = (record for record in records if record.attempts)
-    for record in sorted(offered, key=lambda record: record.decided_ms):
+    for record in sorted(records, key=lambda record: record.decided_ms):
         last_outcomes[record.request_id] = outcome_name(record.attempts[-1])
         began_answer = record.resumed_at == 0
         if began_answer:

@@ -41,6 +41,11 @@ class Agent(User):
         self.later_steps: list[Answer] = []
         self._completed_steps = self._rng.randrange(1, round(workload.mean_turns))
 
+    @property
+    def context_tokens(self) -> int:
+        """The length of its task's conversation, or 0 while no task has begun."""
+        return len(self.history) if self._completed_steps else 0
+
     async def converse(self, routers: Sequence[Router], start_within_s: float, stop: asyncio.Event) -> None:
         """Send steps until `stop` is set."""
         workload = self._workload
@@ -124,7 +129,7 @@ class TaskRun(Run):
         context_tokens = []
         while time.monotonic() < start_s + workload.min_duration_s:
             self._check_suspensions()
-            context_tokens.append(sum(len(agent.history) for agent in agents))
+            context_tokens.append(sum(agent.context_tokens for agent in agents))
             await asyncio.sleep(SAMPLE_INTERVAL_S)
         await causing
 

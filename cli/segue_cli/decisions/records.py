@@ -36,11 +36,11 @@ _DECLINE_NUMBERS = {name: number for number, name in _DECLINE_NAMES.items()}
 
 
 class ReasonFilter(NamedTuple):
-    """The numbers of the `AttemptOutcome` and the `DeclineReason` to search for, where 0 matches any, or `shed`."""
+    """The values of the filters in `ListDecisionsRequest`. Each default matches any decision."""
 
     outcome: int = 0
     decline: int = 0
-    shed: bool = False
+    shed: bool | None = None
 
 
 def outcome_name(attempt: decisions_pb2.DecisionAttempt) -> str:

@@ -10,7 +10,6 @@ from rich.console import Console
 from segue.contracts.v1 import common_pb2, decisions_pb2, router_pb2
 from segue_cli.overview import NO_CATALOG, Fleet, Overview, summarize_traffic, summarize_worker
 from segue_cli.top.summary import render
-from tests.cli.decisions.support import shed_record
 
 
 def screen(overview: Overview) -> list[str]:
@@ -86,10 +85,6 @@ def test_a_preempted_request_that_resumes_has_the_outcome_of_its_last_plan() -> 
     assert summarize_traffic([preempted]).requests[0].outcome == "preempted"
     (request,) = summarize_traffic([resumed, preempted]).requests
     assert (request.outcome, request.measured_ttft_ms) == ("completed", 400)
-
-
-def test_a_shed_request_is_left_out() -> None:
-    assert summarize_traffic([shed_record()]) == summarize_traffic([])
 
 
 def test_an_idle_cluster_has_no_statistics() -> None:

@@ -323,8 +323,7 @@ def _check_record(record: decisions_pb2.DecisionRecord) -> None:
 def _record_terms(record: decisions_pb2.DecisionRecord) -> set[str]:
     """Return each filter that selects the record, as `field=value`."""
     terms = {f"request_id={record.request_id}", f"model={record.model}", f"worker={record.worker}"}
-    if record.shed_reason:
-        terms.add("shed=True")
+    terms.add(f"shed={bool(record.shed_reason)}")
     for attempt in record.attempts:
         worker = record.ranked[attempt.choice].worker
         terms |= {f"worker={worker}", f"outcome={attempt.outcome}", f"decline={attempt.decline}"}
@@ -333,8 +332,11 @@ def _record_terms(record: decisions_pb2.DecisionRecord) -> set[str]:
 
 def _query_terms(query: decisions_pb2.ListDecisionsRequest) -> set[str]:
     """Return each filter that the query sets, as `field=value`."""
-    fields = ("request_id", "model", "worker", "outcome", "decline", "shed")
-    return {f"{field}={getattr(query, field)}" for field in fields if getattr(query, field)}
+    fields = ("request_id", "model", "worker", "outcome", "decline")
+    terms = {f"{field}={getattr(query, field)}" for field in fields if getattr(query, field)}
+    if query.HasField("shed"):
+        terms.add(f"shed={query.shed}")
+    return terms
 
 
 def _tag(term: str) -> bytes:

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from cachetools import LRUCache
 
@@ -45,12 +46,18 @@ class Wait:
         return self.ms > limit_ms and self.requests_ahead >= MIN_REQUESTS_AHEAD
 
 
+class _Group(NamedTuple):
+    """The requests of one tenant and model whose work is summed up together."""
+
+    priority: int
+    task_step: TaskStep
+
+
 @dataclass(slots=True)
 class _Work:
     """Some requests, and the device time that they are expected to need."""
 
     requests: int = 0
-    later_steps: int = 0  # Those of the requests that continue an agent's task.
     prefill_ms: float = 0.0
     decode_ms: float = 0.0
 
@@ -65,8 +72,8 @@ class Backlog:
     def __init__(self, tenant_weights: dict[str, float]) -> None:
         self._tenant_weights = tenant_weights
         self._demands: dict[str, Demand] = {}  # By request id.
-        # Their sums by model, tenant and priority, so that a prediction need not visit thousands of requests.
-        self._totals: dict[str, dict[str, dict[int, _Work]]] = {}
+        # Their sums by model, tenant and group, so that a prediction need not visit thousands of requests.
+        self._totals: dict[str, dict[str, dict[_Group, _Work]]] = {}
         # By tenant, the average of real output over expected output. The expected output (`predicted_tokens`) is
         # derived from the token limit, and most answers are far shorter. The fraction corrects `decode_ms` for that.
         self._output_fractions: LRUCache[str, float] = LRUCache(_MAX_TENANTS)
@@ -78,10 +85,9 @@ class Backlog:
         """Add a waiting request, or update it from a newer plan."""
         self.discard(request)
         self._demands[request.request_id] = demand
-        by_priority = self._totals.setdefault(request.model, {}).setdefault(request.tenant, {})
-        work = by_priority.setdefault(request.priority, _Work())
+        by_group = self._totals.setdefault(request.model, {}).setdefault(request.tenant, {})
+        work = by_group.setdefault(_Group(request.priority, request.task_step), _Work())
         work.requests += 1
-        work.later_steps += request.task_step is TaskStep.LATER
         work.prefill_ms += demand.prefill_ms
         work.decode_ms += demand.decode_ms
 
@@ -91,16 +97,16 @@ class Backlog:
         if demand is None:
             return
         tenants = self._totals[request.model]
-        by_priority = tenants[request.tenant]
-        work = by_priority[request.priority]
+        by_group = tenants[request.tenant]
+        group = _Group(request.priority, request.task_step)
+        work = by_group[group]
         work.requests -= 1
-        work.later_steps -= request.task_step is TaskStep.LATER
         work.prefill_ms = max(0.0, work.prefill_ms - demand.prefill_ms)  # Rounding must not make a total negative.
         work.decode_ms = max(0.0, work.decode_ms - demand.decode_ms)
 
         if not work.requests:
-            del by_priority[request.priority]
-        if not by_priority:
+            del by_group[group]
+        if not by_group:
             del tenants[request.tenant]
         if not tenants:
             del self._totals[request.model]
@@ -111,25 +117,30 @@ class Backlog:
         average = self._output_fractions.get(request.tenant, sample)
         self._output_fractions[request.tenant] = average + _SMOOTHING * (sample - average)
 
-    def has_later_steps_ahead_of(self, request: GenerationRequest) -> bool:
+    def later_steps_wait(self, request: GenerationRequest) -> bool:
         """Return whether later steps of the request's tenant and model wait, and are at least as urgent as it is."""
-        return any(work.later_steps for work in self._own_work_ahead_of(request))
+        return any(group.task_step is TaskStep.LATER for group in self._own_totals(request))
 
     def wait(self, request: GenerationRequest, demand: Demand) -> Wait:
         """Predict the wait of a new request. Its `demand` gives this router's part of the workers and free lanes."""
         tenants = self._totals.get(request.model, {})
 
-        own_work = self._add_up(request.tenant, self._own_work_ahead_of(request))
+        # The request waits for its own tenant's requests that are at least as urgent.
+        own_totals = self._own_totals(request)
+        if request.task_step is not TaskStep.FIRST and self.later_steps_wait(request):
+            # Most first steps are then shed within seconds, so their long prompts must not cause chats to be shed.
+            own_totals = {group: work for group, work in own_totals.items() if group.task_step is not TaskStep.FIRST}
+        own_work = self._add_up(request.tenant, own_totals.values())
         prefill_ms = own_work.prefill_ms
         decode_ms = own_work.decode_ms
         requests_ahead = float(own_work.requests)
 
         # Meanwhile each other tenant is served in proportion to its tenant weight, plus one request.
         ms_per_tenant_weight = own_work.total_ms / self._tenant_weights.get(request.tenant, 1.0)
-        for tenant, by_priority in tenants.items():
+        for tenant, by_group in tenants.items():
             if tenant == request.tenant:
                 continue
-            work = self._add_up(tenant, by_priority.values())
+            work = self._add_up(tenant, by_group.values())
             served_ms = ms_per_tenant_weight * self._tenant_weights.get(tenant, 1.0)
             served_fraction = served_ms / (work.total_ms or 1.0)  # The `or` avoids a division by zero.
             fraction_ahead = min(1.0, served_fraction + 1 / work.requests)
@@ -143,10 +154,10 @@ class Backlog:
         device_ms = prefill_ms + fraction_without_lane * decode_ms
         return Wait(ms=device_ms / demand.workers, requests_ahead=requests_ahead)
 
-    def _own_work_ahead_of(self, request: GenerationRequest) -> list[_Work]:
+    def _own_totals(self, request: GenerationRequest) -> dict[_Group, _Work]:
         """Return the totals of the request's own tenant and model that are at least as urgent as the request."""
-        by_priority = self._totals.get(request.model, {}).get(request.tenant, {})
-        return [work for priority, work in by_priority.items() if priority <= request.priority]
+        by_group = self._totals.get(request.model, {}).get(request.tenant, {})
+        return {group: work for group, work in by_group.items() if group.priority <= request.priority}
 
     def _add_up(self, tenant: str, totals: Collection[_Work]) -> _Work:
         """Add up some of a tenant's totals, and correct the decode time by its usual output."""

@@ -616,9 +616,6 @@ class RouterMachine:
     def _wait_for_capacity(self, state: RequestState) -> bool:
         """Queue a request like `_enqueue`. At the queue's limit it is planned once more, and is shed if that fails."""
         remaining_ms = self._shed_at_ms(state) - self._now
-        if remaining_ms < math.inf and self._yields_to_later_steps(state.request):
-            # It will probably be shed, so its work must not cause others to be shed. Its next plan adds it again.
-            self._backlog.discard(state.request)
         state.wait.is_overdue = remaining_ms <= 0 and state.wait.checked_out is not None
         return self._enqueue(state, WaitReason.CAPACITY, timeout_ms=max(0.0, remaining_ms))
 
@@ -667,7 +664,7 @@ class RouterMachine:
 
     def _yields_to_later_steps(self, request: GenerationRequest) -> bool:
         """Return whether the request would begin a task while running tasks of its tenant and model wait."""
-        return request.task_step is TaskStep.FIRST and self._backlog.has_later_steps_ahead_of(request)
+        return request.task_step is TaskStep.FIRST and self._backlog.later_steps_wait(request)
 
     def _shed_at_ms(self, state: RequestState) -> float:
         """Return when a request's wait for capacity must end. Only a new interactive request has such a limit."""

@@ -154,6 +154,16 @@ def test_first_steps_that_will_probably_be_shed_cause_no_chat_to_be_shed() -> No
         queue(driver, f"first{number}", TaskStep.FIRST, long_prompt)
     assert queue(driver, "chat", TaskStep.UNSPECIFIED)
 
+    driver.feed(events.RequestCancelled("later"))  # The first steps now have the usual limit, and so count again.
+    assert not queue(driver, "next", TaskStep.UNSPECIFIED)
+
+
+def test_a_flood_of_first_steps_leaves_room_in_the_queue_for_later_steps() -> None:
+    driver = Driver(replace(CONFIG, max_queue_size=100))
+    queue(driver, "later", TaskStep.LATER)
+    assert sum(queue(driver, f"first{number}", TaskStep.FIRST) for number in range(200)) == 50
+    assert queue(driver, "next", TaskStep.LATER)
+
 
 def test_the_order_of_the_queue_does_not_depend_on_the_step() -> None:
     driver = Driver(CONFIG)
