@@ -115,9 +115,12 @@ class Conversation:
 
     @property
     def has_unanswered_tool_result(self) -> bool:
-        """Whether a tool's result follows the last assistant message. A message that is being continued is skipped."""
-        messages = reversed(self.messages)
-        if self.continue_final_message:
-            next(messages, None)
-        roles = (message.role for message in messages)
-        return "tool" in takewhile(lambda role: role != "assistant", roles)
+        """Whether a tool's result follows the last assistant message.
+
+        A final assistant message is skipped. It is a prefill or an empty placeholder, and clients send both without
+        `continue_final_message` too.
+        """
+        roles = [message.role for message in self.messages]
+        if roles and roles[-1] == "assistant":
+            roles.pop()
+        return "tool" in takewhile(lambda role: role != "assistant", reversed(roles))
