@@ -5,6 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
+from segue.protocol.messages import TaskStep
 from segue.tunnel import CloseReason
 from segue_ingress.responses.background import producer, timing
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, text_of
@@ -24,6 +25,16 @@ async def test_a_temporary_error_is_retried_from_the_last_token(api: BackgroundA
     _, second = api.harness.router.calls
     assert (second.submit.delivered, second.submit.fingerprint) == (3, VARIANT) and second.id != first.id
     assert (first.submit.request.weights_hash, second.submit.request.weights_hash) == ("", WEIGHTS_HASH)
+
+
+async def test_every_submission_has_the_step_of_the_agents_task(api: BackgroundApi) -> None:
+    call = {"type": "function_call", "call_id": "call_1", "name": "weather"}
+    result = {"type": "function_call_output", "call_id": "call_1", "output": "rain"}
+    stream, first = await api.start_stalled("hel", input=[{"role": "user", "content": "hi"}, call, result])
+    api.reply_with("hello")
+    first.fail(Code.UNAVAILABLE, "not now", retry_after_ms=1)
+    await stream.read()
+    assert [call.submit.request.task_step for call in api.harness.router.calls] == [TaskStep.LATER] * 2
 
 
 @pytest.mark.parametrize(
