@@ -105,7 +105,7 @@ test: setup
 	@$(PYTEST) -m "not slow and not vllm" $(ARGS)
 
 # Run the slow tests that CI runs.
-test-slow: setup
+test-slow: setup $(call environment,sdks)
 	@$(PYTEST) -m "slow and not long and not vllm" $(ARGS)
 
 # Run the slow tests that CI leaves out.
@@ -113,7 +113,7 @@ test-long: $(VENV)/.gemma
 	@$(PYTEST) -m "long and not vllm" $(ARGS)
 
 # Run all three kinds (ARGS=--soak for their full sizes).
-test-full: $(VENV)/.gemma
+test-full: $(VENV)/.gemma $(call environment,sdks)
 	@$(PYTEST) -m "not vllm" $(ARGS)
 
 $(addprefix test-,$(SERVICES)): test-%: .venvs/%/.installed

@@ -44,6 +44,7 @@ TORCH_newest := requirements.lock
 
 # Clients
 
+$(call environment,clients): $(REQUIREMENTS)/sdks.txt
 TORCH_clients := $(REQUIREMENTS)/clients.txt
 $(call environment,agents): tests/agents/package.json | setup
 FINISH_agents = $(STEP) "installing the agents of tests/agents/package.json" $(BIN)/python -m tests.agents.install

@@ -1,4 +1,5 @@
 """Makes native workers replay a script. Python imports this in every process that has this folder in PYTHONPATH.
+A forked worker never imports it that way, so it also runs as a wrapper (`tests.support.wrapping`).
 
 Only the choice of each token is replaced. The forward pass, paging, checkpoints and restores are the real ones.
 The folder named by SCRIPT_FOLDER holds `script.json`, a list of `tests.agents.cluster.Step`. A prompt gets the answer
@@ -88,8 +89,13 @@ def _take_images(rule_file: Path) -> None:
     Embedding.forward = lambda self, ids: embed(self, ids % self.num_embeddings)  # type: ignore[method-assign, assignment]
 
 
-if "segue_worker" in sys.orig_argv:
+if "segue_worker" in sys.orig_argv or __name__ == "__main__":
     _FOLDER = Path(os.environ["SCRIPT_FOLDER"])
     _install(_FOLDER)
     if (_FOLDER / "images.json").exists():
         _take_images(_FOLDER / "images.json")
+
+if __name__ == "__main__":
+    from tests.support.wrapping import run_wrapped_module
+
+    run_wrapped_module()
