@@ -154,12 +154,18 @@ class FairQueue:
         self._tenant_weights = tenant_weights or {}
         self._subqueues: dict[SubqueueKey, _Subqueue] = {}
         self._by_request_id: dict[str, Waiter] = {}
+        self._total_cost = 0.0  # Of the entries in `_by_request_id`.
         self._virtual_time = 0.0  # The highest that a subqueue had when it was served, before it was charged.
         # An empty subqueue keeps its virtual time, so that a tenant cannot erase its usage by emptying it.
         self._idle_virtual_times: LRUCache[SubqueueKey, float] = LRUCache(_MAX_IDLE_SUBQUEUES)
 
     def __len__(self) -> int:
         return len(self._by_request_id)
+
+    @property
+    def mean_cost(self) -> float:
+        """The mean `cost` of the queued requests, in tokens, or 0 if there are none."""
+        return self._total_cost / max(1, len(self))
 
     def get(self, request_id: str) -> Waiter | None:
         """Return a request's entry, or None if it is not queued."""
@@ -267,10 +273,12 @@ class FairQueue:
 
         insort(subqueue.waiters.setdefault(waiter.condition, []), waiter)
         self._by_request_id[waiter.request_id] = waiter
+        self._total_cost += waiter.cost
         self.counts[waiter.condition] += 1
 
     def _remove(self, waiter: Waiter) -> None:
         del self._by_request_id[waiter.request_id]
+        self._total_cost -= waiter.cost
         condition = waiter.condition
 
         waiters = self._subqueues[waiter.subqueue].waiters

@@ -12,11 +12,13 @@ A request fails at most once in a round, and `max_wakeups_per_vacancy` requests 
 
 Workers with free lanes but no free KV cache would make every heartbeat plan much of the queue in vain. Failed wakeups
 therefore have a budget, `MAX_FAILED_WAKEUPS` in each `BUDGET_WINDOW_MS`. Once it is spent, a round wakes only one
-request, and the acceptance of that request starts the next round.
+request, and the acceptance of that request starts the next round. A long prompt takes longer to plan, and so counts as
+several wakeups. Without that, a hundred waiting agents with 100,000 tokens each would take all of a router's CPU.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from segue_router.controller.fair_queue import FairQueue, Waiter, WaitReason
@@ -24,6 +26,8 @@ from segue_router.controller.fair_queue import FairQueue, Waiter, WaitReason
 MAX_FAILED_WAKEUPS = 128
 """Woken requests that may find no capacity within `BUDGET_WINDOW_MS`. At 200 workers, each costs about 1 ms of CPU."""
 BUDGET_WINDOW_MS = 500.0
+TOKENS_PER_WAKEUP = 16_384
+"""Hashing and matching this many tokens also costs about 1 ms."""
 
 
 class WakeRounds:
@@ -40,13 +44,13 @@ class WakeRounds:
         self._wake = wake
         self._tried_this_round: set[str] = set()  # The ids of requests that were woken and have returned to the queue.
         self._further_wakeups: dict[str, int] = {}  # By woken request: how many more requests may try its vacancy.
-        self._failed_wakeups = 0  # In the budget's current window.
+        self._failed_wakeups = 0.0  # In the budget's current window.
         self._window_end_ms = 0.0
 
     def renew_budget(self, now_ms: float) -> None:
         """Reset the count of failed wakeups if its window has ended. The machine calls this before each event."""
         if now_ms >= self._window_end_ms:
-            self._failed_wakeups = 0
+            self._failed_wakeups = 0.0
             self._window_end_ms = now_ms + BUDGET_WINDOW_MS
 
     def start(self, vacancies: int = 1, min_wakeups: int = 1) -> None:
@@ -56,7 +60,8 @@ class WakeRounds:
         may try each vacancy.
         """
         self._tried_this_round = set()
-        wakeups = max(min_wakeups, MAX_FAILED_WAKEUPS - self._failed_wakeups)
+        remaining_budget = MAX_FAILED_WAKEUPS - self._failed_wakeups
+        wakeups = max(min_wakeups, math.ceil(remaining_budget / _counts_as(self._queue.mean_cost)))
         vacancies = min(vacancies, self._queue.counts[WaitReason.CAPACITY], wakeups)
         for _ in range(vacancies):
             self._wake_next(min(self._max_wakeups_per_vacancy, wakeups // vacancies))
@@ -79,7 +84,7 @@ class WakeRounds:
         """Record that a woken request has returned to the queue."""
         self._tried_this_round.add(waiter.request_id)
         if waiter.reason is WaitReason.CAPACITY:
-            self._failed_wakeups += 1
+            self._failed_wakeups += _counts_as(waiter.cost)
 
     def on_accepted(self, request_id: str, *, was_woken: bool) -> None:
         """Record that a worker has accepted a request, which thereby uses its vacancy."""
@@ -105,3 +110,8 @@ class WakeRounds:
         if waiter is not None:
             self._further_wakeups[waiter.request_id] = wakeups - 1
             self._wake(waiter)
+
+
+def _counts_as(tokens: float) -> float:
+    """Return how many wakeups of the budget a request of this length uses."""
+    return max(1.0, tokens / TOKENS_PER_WAKEUP)

@@ -66,6 +66,14 @@ async def test_record_is_returned_unchanged(catalog: RunningCatalog) -> None:
     await expect_error(catalog.stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id="unknown")), "NOT_FOUND")
 
 
+async def test_a_listing_can_select_or_leave_out_shed_requests(catalog: RunningCatalog) -> None:
+    shed = decisions_pb2.DecisionRecord(request_id="shed", decided_ms=2_000, shed_reason="no room")
+    await append(catalog, decision("served", decided_ms=1_000), shed)
+    assert await listed_ids(catalog) == ["shed", "served"]
+    assert await listed_ids(catalog, shed=True) == ["shed"]
+    assert await listed_ids(catalog, shed=False) == ["served"]
+
+
 async def test_append_is_idempotent_in_any_order(catalog: RunningCatalog) -> None:
     records = [decision(f"r{index}", decided_ms=5_000 + index) for index in range(20)]
     assert len(await append(catalog, *records)) == 1

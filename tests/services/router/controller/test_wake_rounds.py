@@ -5,7 +5,7 @@ from __future__ import annotations
 from segue.protocol.messages import RankedCandidate
 from segue_router.controller import effects, events
 from segue_router.controller.state import Phase
-from segue_router.controller.wake_rounds import BUDGET_WINDOW_MS, MAX_FAILED_WAKEUPS
+from segue_router.controller.wake_rounds import BUDGET_WINDOW_MS, MAX_FAILED_WAKEUPS, TOKENS_PER_WAKEUP
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
 from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
@@ -27,11 +27,11 @@ def planned(driver: Driver, event: events.RouterEvent, fitting: str = "") -> lis
     return names
 
 
-def after_many_heartbeats(queued: int) -> tuple[Driver, int]:
+def after_many_heartbeats(queued: int, prompt_tokens: int = 5) -> tuple[Driver, int]:
     """Return a router whose 200 workers have free lanes but no KV cache, and the plans that their heartbeats cost."""
     driver = Driver()
     for number in range(queued):
-        driver.submit(request(f"q{number}"))
+        driver.submit(request(f"q{number}", prompt_tokens))
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     return driver, sum(len(planned(driver, events.CapacityFreed(vacancies=40))) for _ in range(HEARTBEATS))
 
@@ -42,6 +42,11 @@ def test_heartbeats_of_full_workers_cost_a_bounded_number_of_plans() -> None:
     assert planned(driver, events.CapacityFreed(vacancies=40)) == ["q0"]
     driver.now += BUDGET_WINDOW_MS
     assert "q100" in planned(driver, events.CapacityFreed(vacancies=40))
+
+
+def test_long_prompts_get_fewer_plans_from_the_same_budget() -> None:
+    _, plans = after_many_heartbeats(queued=100, prompt_tokens=8 * TOKENS_PER_WAKEUP)
+    assert plans == MAX_FAILED_WAKEUPS // 8 + HEARTBEATS - 1
 
 
 def test_capacity_is_filled_in_order_after_the_budget_is_spent() -> None:
