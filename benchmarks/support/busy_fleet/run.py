@@ -42,7 +42,7 @@ class _StandbySample(NamedTuple):
 class Run:
     """A cluster and its users."""
 
-    user_type = User
+    user_type: type[User] = User
 
     def __init__(self, workload: Workload, seed: int) -> None:
         self._workload = workload
