@@ -51,7 +51,7 @@ RECLAIMS = {
     "8b-2": replace(_8B, routers=2, chat_tenants=(TENANT, "other")),
     "no-cache": replace(HYBRID, users=24, stores_kv_cache=False),
 }
-AGENT_COUNTS = (12, 24, 48, 88)
+AGENT_COUNTS = (12, 24, 48, 88, 112)
 
 
 class Case(NamedTuple):
