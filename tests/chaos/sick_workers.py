@@ -41,6 +41,7 @@ _CLIENTS = 4
 _FILLING_CLIENTS = 80  # More than a worker or a server accepts.
 _RETRY_S = 1.0
 _SCRAPE_TIMEOUT_S = 30.0
+_PACE_REPORT_S = 30.0
 _SHORT_TOKENS = 16
 _LONG_TOKENS = 1_000
 _DOCUMENT_TOKENS = 600
@@ -113,15 +114,25 @@ class SickWorkers:
             server = self._servers.get(worker.name)
             slowness = throttled(server.engine_pid()) if server else self._sick(worker, Sickness.SLOW)
             with self._log.watch("it has become slow", f"worker={worker.worker_id} ") as suspensions, slowness:
+                next_report_s = time.monotonic() + _PACE_REPORT_S
                 async for _ in until(f"a router has suspended {worker.name} as slow"):
                     if suspensions:
                         break
+                    if time.monotonic() > next_report_s:
+                        next_report_s += _PACE_REPORT_S
+                        await self._announce_paces([worker, *self._cluster.healthy("worker")])
                 async for _ in until(f"{stream.request_id} has left {worker.name}"):
                     status = await self._cluster.describe(worker)
                     if all(assignment.request_id != stream.request_id for assignment in status.assignments):
                         break
                 slowdown = status.observation.pace.slowdown
                 yield f"it was suspended at a slowdown of {slowdown:.1f}, and its long answer had left it"
+
+    async def _announce_paces(self, workers: Sequence[Replica]) -> None:
+        """Log the figures that the routers compare, which explain a late or missing suspension."""
+        for worker in workers:
+            pace = (await self._cluster.describe(worker)).observation.pace
+            self._log.announce(f"{worker.name}: steps of {pace.step_ms:.0f} ms, at a slowdown of {pace.slowdown:.1f}")
 
     @asynccontextmanager
     async def _fill(self, worker: Replica) -> AsyncIterator[str]:
