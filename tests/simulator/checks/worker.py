@@ -346,7 +346,8 @@ class WorkerChecker:
         yields_as_background = request.is_background and not all(state.request.is_background for state in own)
         has_competitor = bool(own or self._may_reserve_until_ms)
         yields_after_quantum = victim.generated >= self._spec.quantum_tokens and has_competitor
-        if not (has_other_tenants or yields_as_background or yields_after_quantum):
+        yields_to_stream = request.prefetch and any(state.request.client_is_waiting for state in own)
+        if not (has_other_tenants or yields_as_background or yields_after_quantum or yields_to_stream):
             raise Invariant.FAIRNESS.violated(f"{self._spec.name} preempted {victim.tenant} although it is alone")
 
     def _cancels(self, event: events.WorkerEvent, key: AssignmentId, state: _TrackedAssignment) -> bool:
