@@ -1,4 +1,4 @@
-"""Open an image and apply its EXIF orientation, in the same way for the ingress and for the vLLM host."""
+"""Open an image and apply its EXIF orientation, in the same way for the ingress and for the worker."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Compute the tokens that a model uses for an image, without the model's image processor.
 
-The ingress needs their number to give an image its span of placeholder ids (`segue.images`). The vLLM host needs the
-tokens themselves, to put them in place of that span. Both depend only on the image's size and on the model.
+The ingress needs their number to give an image its span of placeholder ids (`segue.images`). A worker needs the
+tokens themselves, which that span stands for. Both depend only on the image's size and on the model.
 
 Models that use the same formula form a model family, and `FAMILIES` lists these. An `ImageRule` is a family together
 with one model's settings. This Qwen model has a token for each square of 32 pixels, and a delimiter at each end:
@@ -81,12 +81,14 @@ class Family(NamedTuple):
         marker: The text that their chat templates write for an image.
         layout: The formula. It takes a width and a height in pixels, and the settings as keyword arguments.
         read_settings: Derives those settings from the configuration of a model's image processor.
+        processor_defaults: The part of that configuration which transformers assumes if a model's files leave it out.
     """
 
     model_types: tuple[str, ...]
     marker: str
     layout: Callable[..., Layout]
     read_settings: Callable[[Mapping[str, Any]], dict[str, int]]
+    processor_defaults: Mapping[str, Any]
 
 
 def _qwen(width: int, height: int, *, cell: int, min_pixels: int, max_pixels: int) -> Layout:
@@ -153,6 +155,11 @@ FAMILIES: Mapping[str, Family] = {
             "min_pixels": config.get("min_pixels") or config["size"]["shortest_edge"],
             "max_pixels": config.get("max_pixels") or config["size"]["longest_edge"],
         },
+        processor_defaults={
+            "patch_size": 14,
+            "merge_size": 2,
+            "size": {"shortest_edge": 4 * 28**2, "longest_edge": 1_280 * 28**2},
+        },
     ),
     "gemma4": Family(
         model_types=("gemma4",),
@@ -162,6 +169,7 @@ FAMILIES: Mapping[str, Family] = {
             "cell": config["patch_size"] * config["pooling_kernel_size"],
             "max_cells": config["max_soft_tokens"],
         },
+        processor_defaults={"patch_size": 16, "pooling_kernel_size": 3, "max_soft_tokens": 280},
     ),
     "smolvlm": Family(
         model_types=("idefics3", "smolvlm"),
@@ -171,6 +179,11 @@ FAMILIES: Mapping[str, Family] = {
             "longest_edge": config["size"]["longest_edge"],
             "tile": config["max_image_size"]["longest_edge"],
             "tile_tokens": config["image_seq_len"],
+        },
+        processor_defaults={
+            "size": {"longest_edge": 4 * 364},
+            "max_image_size": {"longest_edge": 364},
+            "image_seq_len": 169,
         },
     ),
 }

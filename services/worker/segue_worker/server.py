@@ -216,7 +216,7 @@ async def _open_storage(
     """Open the tiers that store KV cache, or return a `NullStorage`, which stores and restores nothing."""
     if settings.engine in ("echo", "remote"):  # The worker has no KV cache of theirs to store.
         return NullStorage(engine)
-    # Imported here so that those engines run without the S3 client.
+    # Imported here so that those engines need not load the tiers.
     from segue_worker.kv_transfer.settings import storage_settings, warn_of_small_ram_tier
     from segue_worker.kv_transfer.storage import open_storage
 

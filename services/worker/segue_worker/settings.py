@@ -167,6 +167,11 @@ class WorkerSettings(ServiceSettings):
     )
     engine_api_key: Annotated[SecretStr, REMOTE] = Field(SecretStr(""), description="The server's API key")
     engine_ca_file: Annotated[FilePath | None, REMOTE] = Field(None, description="PEM file of the server's private CA")
+    mm_processor_kwargs: Annotated[str, REMOTE] = Field(
+        "",
+        max_length=1 << 16,
+        description="JSON object that repeats the server's --mm-processor-kwargs, which decide an image's tokens",
+    )
 
     echo_prefill_ms: Annotated[float, ECHO] = Field(
         0.05, ge=0, le=1_000, description="Simulated prefill time per prompt token, in milliseconds"
@@ -348,6 +353,15 @@ class WorkerSettings(ServiceSettings):
             check_overrides(text)
         return text
 
+    @field_validator("mm_processor_kwargs", mode="before", json_schema_input_type=str | dict[str, Any])
+    @classmethod
+    def _check_processor_kwargs(cls, value: object) -> str:
+        """A config file may give a table instead of JSON text."""
+        text = value if isinstance(value, str) else json.dumps(value, default=str)
+        if text and not isinstance(json.loads(text), dict):
+            raise ValueError('expected a JSON object, such as {"max_pixels": 2097152}')
+        return text
+
     @field_validator("vllm_args")
     @classmethod
     def _check_quoting(cls, value: str) -> str:
@@ -407,6 +421,8 @@ class WorkerSettings(ServiceSettings):
     def _check_remote(self) -> Self:
         if (self.engine == "remote") != bool(self.engine_url):
             raise ValueError("engine=remote and engine_url need each other; set both or neither")
+        if self.engine == "vllm" and self.mm_processor_kwargs:
+            raise ValueError("mm_processor_kwargs is for the remote engine; put --mm-processor-kwargs in vllm_args")
         return self
 
     @model_validator(mode="after")

@@ -11,6 +11,7 @@ The server owns the model, the scheduler and the KV cache, so this engine stores
 - `ranks` chooses the data-parallel rank for each job.
 - `answer` generates one job's tokens. Resuming a grammar or a penalty can take several HTTP requests.
 - `client` sends the HTTP requests.
+- `images` sends the prompts that have images, through another API of vLLM.
 - `kinds` has what differs between vLLM and SGLang.
 - `completions`, `lark` and `penalties` translate requests, events, grammars and penalties. They do no I/O.
 - `prefixes` remembers which prefixes the server has probably cached, for routing.

@@ -46,6 +46,7 @@ from segue_worker.engines.remote.completions import (
     restrict_to_one_token,
     suppress_escapes,
 )
+from segue_worker.engines.remote.images.sender import ImageSender, JobImages
 from segue_worker.engines.remote.penalties import RepeatFinder, can_carry_penalties, carry_penalties
 from segue_worker.engines.remote.probes import Capabilities, ServedModel
 from segue_worker.engines.vllm_sampling import MAX_BIASED_TOKENS
@@ -63,6 +64,7 @@ class Server:
         grammar_threads: The threads that compile grammars and compute masks.
         escape_tokens: The tokens of the rule for a forbidden escape.
         cache_version: The worker's setting. It goes into every cache salt, because the server's cache outlives workers.
+        images: Sends the requests that have images, or None if the model is text-only.
     """
 
     client: Client
@@ -73,6 +75,7 @@ class Server:
     grammar_threads: ThreadPoolExecutor
     escape_tokens: EscapeTokens
     cache_version: int
+    images: ImageSender | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,14 +153,24 @@ class Answer:
         self._rank = rank
         self._salt_suffix = salt_suffix
         self.stream_interval = stream_interval
-        self._on_started: Callable[[], None] = lambda: None
+        self._on_started: Callable[[], None] | None = None  # Set until the server has accepted a request.
         self._on_tokens: Callable[[CompletionEvent], None] = lambda _: None
+        self._images: JobImages | None = None
         self._grammar: Grammar | None = None
         self._prompt_logprobs = NO_PROMPT_LOGPROBS
         # This starts as the probes' result, and turns False if the server ignores a grammar for this answer.
         self._server_follows_grammar = server.capabilities.follows_grammars
         self._forbidden_token: int | None = None  # The token that ended the last request, until it is replaced.
         self._finish_reason: FinishReason | None = None  # None until the answer ends, which `_emit` usually detects.
+
+    @property
+    def has_images(self) -> bool:
+        return self._images is not None
+
+    @property
+    def is_fetching(self) -> bool:
+        """Whether the answer is waiting for the bucket, and thus not for the server."""
+        return self._images is not None and self._images.is_fetching
 
     async def generate(
         self, on_started: Callable[[], None], on_tokens: Callable[[CompletionEvent], None]
@@ -178,6 +191,7 @@ class Answer:
         Raises:
             InvalidJobError: If the job is invalid, or the server cannot be made to follow its grammar.
             ServerError: If the server fails a request.
+            ImagesLostError, StoreError, TimeoutError: If its images cannot be fetched.
         """
         # vLLM looks up an adapter for each request's logits, but prompt logprobs need logits for each token. A CPU
         # build crashes at that in any batch of several requests, and the API does not reveal the build.
@@ -186,6 +200,8 @@ class Answer:
 
         self._on_started = on_started
         self._on_tokens = on_tokens
+        if self._server.images is not None:
+            self._images = self._server.images.images_of(self._job)
         if self._job.sampling.grammar:
             self._start_grammar()
         while self._finish_reason is None:
@@ -203,6 +219,11 @@ class Answer:
     @property
     def _is_at_escape(self) -> bool:
         return self._forbidden_token in self._server.escape_tokens.escapes
+
+    @property
+    def _takes_logit_bias(self) -> bool:
+        """Whether the API that this answer uses accepts a logit bias."""
+        return self._images.takes_logit_bias if self._images else self._server.capabilities.takes_logit_bias
 
     def _start_grammar(self) -> None:
         server = self._server
@@ -260,7 +281,7 @@ class Answer:
         """Replace a forbidden token, with a restriction or a bias that must not apply to the tokens after it."""
         completion = await self._restricted(self._next_completion(), restrict_to_one_token)
         if self._is_at_escape:
-            avoid_escape = favour_non_ascii if self._server.capabilities.takes_logit_bias else suppress_escapes
+            avoid_escape = favour_non_ascii if self._takes_logit_bias else suppress_escapes
             completion = replace(completion, body=avoid_escape(completion.body, self._server.escape_tokens))
         with suppress(InvalidJobError):  # A large mask is sent as a grammar, which such a server may refuse.
             await self._run_request(completion)
@@ -279,12 +300,12 @@ class Answer:
         job = self._job
         remainder = replace(job, tokens=job.tokens + self.output, max_new_tokens=job.max_new_tokens - len(self.output))
 
-        if capabilities.takes_logit_bias:
+        if self._takes_logit_bias:
             remainder = replace(remainder, sampling=job.sampling.with_suppression_as_bias(MAX_BIASED_TOKENS))
 
         sampling = remainder.sampling
         repeat_finder = None
-        if capabilities.takes_logit_bias and can_carry_penalties(remainder):
+        if self._takes_logit_bias and can_carry_penalties(remainder):
             sampling = carry_penalties(remainder)
             if remainder.sampling.presence_penalty:
                 repeat_finder = RepeatFinder(remainder, sampling)
@@ -293,7 +314,10 @@ class Answer:
         # would then repeat the numbers of its beginning, so it is sent without a seed.
         is_seed_usable = capabilities.draws_by_position or not remainder.resumed
         seeded = is_seed_usable and self._server.client.kind.needs_seed(job)
-        body = request_body(replace(remainder, sampling=sampling), self._server.vocab, seeded=seeded)
+        request = replace(remainder, sampling=sampling)
+        if self._images:
+            request = self._images.with_markers(request)
+        body = request_body(request, self._server.vocab, seeded=seeded)
         body["model"] = self._model.name
         body["cache_salt"] += self._salt_suffix
         if self._server.cache_version:
@@ -332,7 +356,8 @@ class Answer:
         final: CompletionEvent | None = None  # The event that ends the request's output, once it has arrived.
         reason = FinishReason.UNSPECIFIED
 
-        async with aclosing(self._server.client.complete(completion.body, self._rank, self._on_accepted)) as stream:
+        complete = self._images.complete if self._images else self._server.client.complete
+        async with aclosing(complete(completion.body, self._rank, self._on_accepted)) as stream:
             async for data in stream:
                 if self.cancelled:
                     raise asyncio.CancelledError
@@ -383,8 +408,9 @@ class Answer:
         return replace(event, prompt_logprobs=self._prompt_logprobs)
 
     def _on_accepted(self) -> None:
-        if self.requests_sent == 1:
+        if self._on_started is not None:
             self._on_started()
+            self._on_started = None
 
     # --- Checks ---
 

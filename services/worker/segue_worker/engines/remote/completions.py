@@ -79,6 +79,10 @@ class NotReadyError(ServerError):
     """The server asks for no new requests, as SGLang does while it starts or shuts down."""
 
 
+class PathRefusedError(ServerError):
+    """The server, or a proxy in front of it, forbids the request's path or does not know it."""
+
+
 class BrokenStreamError(ServerError):
     """The connection ended after the server had accepted the request."""
 

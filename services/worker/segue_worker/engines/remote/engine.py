@@ -64,6 +64,7 @@ from segue_worker.engines.base import (
     TokensGenerated,
 )
 from segue_worker.engines.costs import StepCosts, next_power_of_two
+from segue_worker.engines.images.fetcher import FETCH_ERRORS, report_failed_fetch
 from segue_worker.engines.paged.scheduler import steps_until_free_lane
 from segue_worker.engines.remote.answer import Answer, Server
 from segue_worker.engines.remote.completions import (
@@ -117,7 +118,7 @@ class RemoteEngine:
     Args:
         info: The engine's fixed properties.
         server: The HTTP client, the models, and the capabilities that were probed at startup. The engine shuts down
-            `server.grammar_threads` when it closes.
+            `server.grammar_threads` and the client of the bucket when it closes.
         warmup_timeout_s: The limit for each test prompt of the warm-up.
     """
 
@@ -222,6 +223,8 @@ class RemoteEngine:
             await asyncio.wait(tasks)
         self._flush()
         self._server.grammar_threads.shutdown(wait=False, cancel_futures=True)
+        if self._server.images:
+            await self._server.images.fetcher.store.close()
 
     def _on_engine_failed(self, event: EngineFailed) -> None:
         self._emit(event)
@@ -335,10 +338,13 @@ class RemoteEngine:
         total = len(self._ranks.all) * _MAX_REQUESTS_PER_RANK * self._pages_for(self._info.model.max_context)
         pages = Pages(total, free=max(0, total - self._reserved_pages), reserved=self._reserved_pages)
         groups = {self._info.layout.groups[0].name: pages}
+        images = self._server.images
         return EngineStats(
             pages=groups,
             evicted_pages={},
             prefilled_tokens=self._prefilled_tokens,
+            fetching_jobs=sum(job.is_fetching for job in self._jobs.values()) if images else 0,
+            fetched_images=images.fetcher.fetched if images else 0,
             delayed_jobs=_DelayedJobs(self._jobs, self._client.kind.preempts_in_order),
             silence_ms=self._health.silence_ms,
             missing_models=self._model_list.missing,
@@ -346,7 +352,8 @@ class RemoteEngine:
 
     def pending_calls(self) -> Collection[PendingCall]:
         """Let the watchdog time each busy rank's next token. The tokens of other ranks would hide a hung rank."""
-        return [rank.next_token_call() for rank in self._ranks.all if rank.jobs]
+        busy_ranks = (rank for rank in self._ranks.all if not all(job.is_fetching for job in rank.jobs))
+        return [rank.next_token_call() for rank in busy_ranks]
 
     def prefill_costs(self) -> Sequence[PrefillCost]:
         return self._costs.prefill_table()
@@ -410,6 +417,8 @@ class RemoteEngine:
             reason = await answer.generate(on_started, partial(self._on_tokens, job, rank, answer))
         except InvalidJobError as error:
             return JobEnded.from_error(job.assignment, error)
+        except FETCH_ERRORS as error:
+            return report_failed_fetch(job.assignment, error)
         except QueueFullError as error:
             return JobEnded(job.assignment, error=str(error), full=True)
         except ServerError as error:
@@ -417,7 +426,7 @@ class RemoteEngine:
             return JobEnded.from_error(job.assignment, error)
 
         cached_tokens = job.expected_cached_tokens if answer.cached_tokens is None else answer.cached_tokens
-        self._record_prefill(job, cached_tokens)
+        self._record_prefill(job, answer, cached_tokens)
         return JobEnded(job.assignment, reason, cached_tokens=answer.cached_tokens)
 
     def _on_job_done(self, job: Job, rank: Rank, task: asyncio.Task[JobEnded]) -> None:
@@ -477,15 +486,16 @@ class RemoteEngine:
         job.decode_sample_started_at = now
         job.output_before_decode_sample = len(job.output)
 
-    def _record_prefill(self, job: Job, cached_tokens: int) -> None:
+    def _record_prefill(self, job: Job, answer: Answer, cached_tokens: int) -> None:
         """Count a finished job's computed prompt tokens, and learn the prefill rate if its time is representative."""
         length = len(job.request.tokens)
         if not is_test_prompt(job.request):
             self._prefilled_tokens += length - cached_tokens
 
-        # After a long cache hit, the time is mostly that of sending the prompt. Prompt logprobs add time of their own.
+        # After a long cache hit, the time is mostly that of sending the prompt. Prompt logprobs and images add time of
+        # their own.
         is_mostly_computed = cached_tokens < length / 2
-        is_representative = is_mostly_computed and not job.request.scores_prompt
+        is_representative = is_mostly_computed and not job.request.scores_prompt and not answer.has_images
         if is_representative and job.unqueued_prefill_ms is not None:
             self._costs.record(
                 job.unqueued_prefill_ms, prefill_tokens=length - cached_tokens, context=length, first_token=True

@@ -4,7 +4,7 @@
 
 1. Find the model on the server.
 2. Fetch the model's tokenizer and configuration, but not its weights.
-3. Probe the server's `Capabilities` with test requests.
+3. Probe the server's `Capabilities` and its support for images with test requests.
 4. Derive the fingerprints of the model and its LoRA adapters, and the engine's limits.
 """
 
@@ -16,25 +16,32 @@ import re
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tokenizers import Tokenizer
 
 from segue.continuation.fingerprint import NumericVariant, fingerprint, with_cache_version
 from segue.continuation.hashing import derive
 from segue.continuation.layout import Layout, OpaqueGroup
+from segue.image_rules import TextOnly
 from segue.models.errors import ModelError, ModelFilesError
 from segue.models.tokenizer_files import TOKENIZER
 from segue.protocol.catalog_facts import MAX_MODELS_PER_WORKER, REMOTE_DEVICE, SERVED_NAME, Model
 from segue.protocol.messages import SamplingFeature
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.settings import to_s3_config
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.escapes import EscapeTokens
 from segue_worker.engines.grammar import load_grammar_tokenizer
+from segue_worker.engines.images.fetcher import ImageFetcher
+from segue_worker.engines.images.tokens import TextOnlyError, find_family
 from segue_worker.engines.remote.answer import Server
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.engine import RemoteEngine
+from segue_worker.engines.remote.images.probe import ImageProber, ImageSupport, read_image_tokens
+from segue_worker.engines.remote.images.sender import ImageSender
 from segue_worker.engines.remote.probes import Capabilities, Prober, ServedModel, find_model
 from segue_worker.models.startup import fetch_metadata, fetch_weights
 from segue_worker.settings import WorkerSettings
@@ -57,6 +64,7 @@ class _ModelFiles(NamedTuple):
 
     tokenizer: Tokenizer
     config_json: bytes
+    config: Mapping[str, Any]
     vocab: int
 
 
@@ -82,6 +90,7 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
 
     prober = Prober(client, served.name, files.tokenizer, files.vocab, settings.effective_engine_timeout_s)
     capabilities = await prober.probe()
+    images = await _probe_images(settings, client, served, folder, files)
 
     # Both dictionaries are keyed by the name that Segue's clients use.
     served_models = {settings.model_name: served}
@@ -89,7 +98,7 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
         served_models[adapter.name] = adapter
     variant = _variant(kind.name, capabilities.version)
     catalog_models = {name: _describe_model(settings, model, files, variant) for name, model in served_models.items()}
-    info = _describe_engine(settings, catalog_models, capabilities, folder)
+    info = _describe_engine(settings, catalog_models, capabilities, folder, images)
     log.info(
         f"connected to the {kind.name} server",
         url=client.url,
@@ -107,6 +116,9 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
 
     grammar_tokenizer = await asyncio.to_thread(load_grammar_tokenizer, folder, eos=(), override=settings.tokenizer)
     grammar_threads = ThreadPoolExecutor(_GRAMMAR_THREADS, thread_name_prefix="grammar")
+    image_sender = None
+    if isinstance(images, ImageSupport):
+        image_sender = ImageSender(client, images, ImageFetcher(AsyncS3Client(to_s3_config(settings))))
     server = Server(
         client=client,
         models={catalog_models[name].fingerprint: model for name, model in served_models.items()},
@@ -116,6 +128,7 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
         grammar_threads=grammar_threads,
         escape_tokens=await asyncio.to_thread(EscapeTokens.of, grammar_tokenizer, files.vocab),
         cache_version=settings.cache_version,
+        images=image_sender,
     )
     return RemoteEngine(info, server, settings.effective_engine_timeout_s)
 
@@ -127,11 +140,26 @@ def _read_model(settings: WorkerSettings, folder: Path) -> _ModelFiles:
         config = json.loads(config_json)
         text_config = config.get("text_config") or {}  # A multimodal model nests its text part.
         vocab = text_config.get("vocab_size") or config.get("vocab_size")
-        return _ModelFiles(tokenizer, config_json, vocab=int(vocab or tokenizer.get_vocab_size()))
+        return _ModelFiles(tokenizer, config_json, config, vocab=int(vocab or tokenizer.get_vocab_size()))
     except Exception as error:  # The tokenizers library raises bare Exception.
         raise ModelFilesError(
             f"the tokenizer or config.json in {folder} is unusable ({error})", "Give the files of the server's model"
         ) from error
+
+
+async def _probe_images(
+    settings: WorkerSettings, client: Client, served: ServedModel, folder: Path, files: _ModelFiles
+) -> ImageSupport | TextOnly:
+    """Return what the server can do with images, or why the model is text-only."""
+    has_vision_encoder = bool(files.config.get("vision_config"))
+    try:
+        family = find_family(str(files.config.get("model_type")), has_vision_encoder=has_vision_encoder)
+        tokens = read_image_tokens(family, folder, files.tokenizer, settings.mm_processor_kwargs)
+        return await ImageProber(client, served, tokens, files.vocab, settings.effective_engine_timeout_s).probe()
+    except TextOnlyError as reason:
+        if has_vision_encoder:
+            log.warning(f"the model takes no images, because {reason}")
+        return TextOnly(str(reason))
 
 
 def _choose_adapters(base: ServedModel, served_name: str) -> list[ServedModel]:
@@ -183,7 +211,11 @@ def _describe_model(settings: WorkerSettings, model: ServedModel, files: _ModelF
 
 
 def _describe_engine(
-    settings: WorkerSettings, models: Mapping[str, Model], capabilities: Capabilities, folder: Path
+    settings: WorkerSettings,
+    models: Mapping[str, Model],
+    capabilities: Capabilities,
+    folder: Path,
+    images: ImageSupport | TextOnly,
 ) -> EngineInfo:
     """Derive the engine's limits. `models` has the base model and its adapters by their served names."""
     # The settings' own defaults suit the other engines, so only values that the operator has given count.
@@ -205,6 +237,7 @@ def _describe_engine(
         max_num_batched_tokens=step_tokens,
         folder=folder,
         non_preemptible_features=tuple(non_preemptible_features),
+        images=images if isinstance(images, TextOnly) else images.tokens.rule,
         ranks=capabilities.ranks,
         allows_overtaking=False,
         adapters={name: model for name, model in models.items() if name != settings.model_name},

@@ -92,6 +92,11 @@ class Job:
         return self.answer.requested_at if self.answer else 0.0
 
     @property
+    def is_fetching(self) -> bool:
+        """Whether it is waiting for the bucket to deliver its images."""
+        return self.answer is not None and self.answer.is_fetching
+
+    @property
     def predicted_tokens(self) -> int:
         """The number of further output tokens to expect."""
         return self.request.predicted_tokens(len(self.output))

@@ -9,7 +9,6 @@
     process      Starts and stops the host.
     connection   Exchanges messages with the host, and detects that it has died or hangs.
     copies       Asks the host to copy KV cache from and to stored objects in shared memory.
-    images       Fetches a job's images from the bucket.
     job          The state of one admitted request.
     ledger       Counts reserved blocks, so that vLLM never has to preempt a request.
     prefixes     Mirrors vLLM's prefix cache, for routers and checkpoints.

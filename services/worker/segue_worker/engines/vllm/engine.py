@@ -46,7 +46,6 @@ from segue.protocol.messages import (
     Tier,
     TierCost,
 )
-from segue.s3.errors import StoreError
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.supervision import report_crash, run_to_completion, spawn
@@ -72,11 +71,11 @@ from segue_worker.engines.base import (
     TokensGenerated,
 )
 from segue_worker.engines.costs import StepCosts
+from segue_worker.engines.images.fetcher import FETCH_ERRORS, ImageFetcher, report_failed_fetch
 from segue_worker.engines.vllm.connection import EngineFailedError, HostConnection
 from segue_worker.engines.vllm.copies import Copier
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.retention import answer_interval
-from segue_worker.engines.vllm.images import ImageFetcher, ImagesLostError
 from segue_worker.engines.vllm.job import Job, JobStage
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.prefixes import PrefixTree
@@ -387,11 +386,8 @@ class VllmEngine(Engine):
                 # The host holds the files until the prefill is over, so they must count against the fetcher's memory
                 # limit until then. This future never completes: `Job.advance` cancels the task after the prefill.
                 await self._event_loop.create_future()
-        except ImagesLostError as error:
-            result = JobEnded(job.assignment, error=str(error), invalid=True, lost_images=error.digests)
-        except (StoreError, TimeoutError) as error:
-            log.warning("cannot read a prompt's images", error=str(error) or "the object store is too slow")
-            result = JobEnded(job.assignment, error="the prompt's images are unavailable on this worker; retry")
+        except FETCH_ERRORS as error:
+            result = report_failed_fetch(job.assignment, error)
         # If a read fails just as the job is cancelled, its error hides the cancellation, and the job has already ended.
         if job.active:
             self._begin_release(job, result)

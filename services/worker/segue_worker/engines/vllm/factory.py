@@ -26,10 +26,10 @@ from segue.service.logs import get_logger
 from segue.service.startup import startup_phase
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.gpu_warnings import warn_of_unused_gpu
+from segue_worker.engines.images.fetcher import ImageFetcher
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.identity import identify
-from segue_worker.engines.vllm.images import ImageFetcher
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
 from segue_worker.models.content import unused_weights, weights_hash

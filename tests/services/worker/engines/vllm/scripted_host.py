@@ -13,10 +13,10 @@ from segue.continuation.layout import Layout, OpaqueGroup
 from segue.protocol.catalog_facts import Model
 from segue.protocol.messages import NO_PROMPT_LOGPROBS
 from segue_worker.engines.base import EngineInfo, catalog_groups
+from segue_worker.engines.images.fetcher import ImageFetcher
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.block_usage import BlockUsage, GroupUsage
-from segue_worker.engines.vllm.images import ImageFetcher
 from tests.services.worker.engines.driver import Driver
 from tests.support.polling import until
 

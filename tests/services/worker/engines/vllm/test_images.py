@@ -22,7 +22,7 @@ from segue.s3.settings import S3Config
 from segue.supervision import handle_crashes
 from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import JobEnded
-from segue_worker.engines.vllm import images
+from segue_worker.engines.images import fetcher
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, Run, prompt
 from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, make_ready, sampled, scripted
@@ -93,7 +93,7 @@ async def with_bucket(ready: protocol.Ready | None = None) -> AsyncIterator[tupl
     bucket = Bucket()
     crashes = []
     with handle_crashes(lambda _, error: crashes.append(error)):
-        async with scripted(ready, images=images.ImageFetcher(bucket)) as (driver, host):
+        async with scripted(ready, images=fetcher.ImageFetcher(bucket)) as (driver, host):
             yield driver, host, bucket
         await until(lambda: not any(task.get_name() == "a job's images" for task in asyncio.all_tasks()))
     assert not crashes
@@ -208,7 +208,7 @@ async def test_a_hundred_images_are_read_in_parallel_from_a_store_that_fails_one
         bucket.open.clear()
         driver.submit(driver.reserve(bucket.upload(*range(100), length=8)))
         await until(lambda: bucket.waiting)
-        assert bucket.waiting == images.CONCURRENT_READS
+        assert bucket.waiting == fetcher.CONCURRENT_READS
         bucket.open.set()
         assert (await submitted(host))[1] == files_of(*range(100))
         assert bucket.calls.total() == 210  # A stat and a read for each image, and ten retries.
@@ -223,7 +223,7 @@ async def test_one_image_does_not_wait_for_the_reads_of_a_hundred() -> None:
         with patch.object(bucket._client, "stat", wraps=bucket._client.stat) as stat:
             bucket.open.set()
             files = (await submitted(host))[1]
-        assert [call.args[0] for call in stat.call_args_list].index(key_of(100)) <= 2 * images.CONCURRENT_READS
+        assert [call.args[0] for call in stat.call_args_list].index(key_of(100)) <= 2 * fetcher.CONCURRENT_READS
         assert files == files_of(100)
 
 
@@ -235,7 +235,7 @@ async def test_an_unavailable_bucket_fails_the_job_as_retryable(fault: str) -> N
             bucket.error = lambda: StoreDeniedError("store", "AccessDenied")
         else:
             bucket.open.clear()
-        with patch.object(images, "_TIMEOUT_S", 0.001 if fault == "hang" else 3_600):
+        with patch.object(fetcher, "_TIMEOUT_S", 0.001 if fault == "hang" else 3_600):
             ended = (await driver.generate(tokens)).events[-1]
         assert "unavailable" in ended.error and not ended.invalid
         assert not bucket.waiting and not host.commands
@@ -298,7 +298,7 @@ async def test_other_commands_overtake_a_prompts_files_and_none_follows_its_rele
     async with with_bucket() as (driver, host, bucket):
         host.reading.clear()
         run = driver.submit(driver.reserve(bucket.upload(*range(50), length=8)))
-        held = images.CONCURRENT_READS + 2  # One file is being written, and one is queued.
+        held = fetcher.CONCURRENT_READS + 2  # One file is being written, and one is queued.
         await until(lambda: driver.engine.stats().fetched_images == held)
         driver.submit(driver.reserve(prompt(20)))
         driver.engine.cancel(run.assignment)
@@ -310,7 +310,7 @@ async def test_other_commands_overtake_a_prompts_files_and_none_follows_its_rele
 
 
 async def test_jobs_share_a_budget_until_their_prefill_is_over_and_a_larger_one_runs_alone() -> None:
-    with patch.object(images, "BUDGET_BYTES", 3 * FILE_BYTES):
+    with patch.object(fetcher, "BUDGET_BYTES", 3 * FILE_BYTES):
         async with with_bucket() as (driver, host, bucket):
             prompts = [bucket.upload(1, 2), bucket.upload(3, 4), bucket.upload(5, 6, 7, 8, 9), bucket.upload(10)]
             runs = [driver.submit(driver.reserve(tokens)) for tokens in prompts]
@@ -329,11 +329,11 @@ async def test_jobs_share_a_budget_until_their_prefill_is_over_and_a_larger_one_
 
 
 async def test_a_job_that_never_fits_the_budget_fails_as_retryable_and_lets_the_next_one_pass() -> None:
-    with patch.object(images, "BUDGET_BYTES", 4 * FILE_BYTES):
+    with patch.object(fetcher, "BUDGET_BYTES", 4 * FILE_BYTES):
         async with with_bucket() as (driver, host, bucket):
             driver.submit(driver.reserve(bucket.upload(1, 2)))
             await submitted(host)
-            with patch.object(images, "_BUDGET_TIMEOUT_S", 0):
+            with patch.object(fetcher, "_BUDGET_TIMEOUT_S", 0):
                 ended = (await driver.generate(bucket.upload(3, 4))).events[-1]
             assert "unavailable" in ended.error and not ended.invalid
             driver.submit(driver.reserve(bucket.upload(5)))
@@ -342,7 +342,7 @@ async def test_a_job_that_never_fits_the_budget_fails_as_retryable_and_lets_the_
 
 @pytest.mark.parametrize("counts", [(9,), (2, 2, 2)], ids=["one large job", "many jobs"])
 async def test_one_tenant_cannot_take_the_whole_budget(counts: tuple[int, ...]) -> None:
-    with patch.object(images, "BUDGET_BYTES", 4 * FILE_BYTES):
+    with patch.object(fetcher, "BUDGET_BYTES", 4 * FILE_BYTES):
         async with with_bucket() as (driver, host, bucket):
             for count in counts:
                 driver.submit(driver.reserve(bucket.upload(*range(count))))
@@ -354,11 +354,11 @@ async def test_one_tenant_cannot_take_the_whole_budget(counts: tuple[int, ...]) 
 
 
 async def test_two_tenants_cannot_exceed_the_budget_at_once() -> None:
-    with patch.object(images, "BUDGET_BYTES", 4 * FILE_BYTES):
+    with patch.object(fetcher, "BUDGET_BYTES", 4 * FILE_BYTES):
         async with with_bucket() as (driver, host, bucket):
             driver.submit(driver.reserve(bucket.upload(*range(5))))
             await submitted(host)
-            with patch.object(images, "_BUDGET_TIMEOUT_S", 0):
+            with patch.object(fetcher, "_BUDGET_TIMEOUT_S", 0):
                 run = await driver.generate(bucket.upload(*range(5), salt=OTHER_SALT), tenant_salt=OTHER_SALT)
             assert "unavailable" in run.events[-1].error and bucket.calls["read"] == 5
 
@@ -374,7 +374,7 @@ async def test_a_tenant_does_not_wait_for_the_reads_of_all_jobs_of_another() -> 
             bucket.open.set()
             await until(lambda: stat.call_count == 3 * 8 + 1)
         is_other = [owner(OTHER_SALT) in call.args[0] for call in stat.call_args_list]
-        assert is_other.index(True) <= images.CONCURRENT_READS
+        assert is_other.index(True) <= fetcher.CONCURRENT_READS
 
 
 async def test_a_chunk_with_runs_is_captured_with_its_ids() -> None:

@@ -46,6 +46,8 @@ class ServerKind(ABC):
     """Whether it preempts its latest request first, and continues that before any later request."""
     may_draw_by_position: bool
     """Whether `Capabilities.draws_by_position` can hold, which a probe then decides."""
+    has_generate_api: bool
+    """Whether it can offer vLLM's API for token ids with images."""
 
     @abstractmethod
     async def version(self, get: Get) -> str:

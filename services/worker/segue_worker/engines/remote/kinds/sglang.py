@@ -45,6 +45,7 @@ class Sglang(ServerKind):
     may_end_early = True  # It also stops at its model's EOS, and lowers `max_tokens` to limits of its own.
     preempts_in_order = False  # It preempts the request with the least output, and queues that last.
     may_draw_by_position = False  # Its random numbers also depend on a token's rank, which a mask or rounding changes.
+    has_generate_api = False
 
     def __init__(self, info: Json) -> None:
         self._info = info

@@ -25,6 +25,7 @@ class Vllm(ServerKind):
     may_end_early = False
     preempts_in_order = True
     may_draw_by_position = True
+    has_generate_api = True
 
     async def version(self, get: Get) -> str:
         found = re.search(r'"version":\s*"([^"]*)"', (await get("/version")).text)

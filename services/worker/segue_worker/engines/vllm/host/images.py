@@ -17,36 +17,14 @@ from typing import Any
 
 import PIL.Image
 
-from segue.image_orientation import open_image, upright
 from segue.images import Image, ImageSpan
 from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.images.files import decode
 from segue_worker.engines.vllm.host.protocol import Ended
 
 MAX_PREPROCESSED = 8  # Images that all jobs together hold, preprocessed or queued for that.
 _MAX_FOR_SOLE_TENANT = 6  # The rest stays free for tenants that arrive later.
 _MAX_PER_JOB = 2  # A step encodes all images that are ready and fit, and every other job waits for that step.
-
-
-def decode(file: bytes, image: Image) -> PIL.Image.Image:
-    """Return the first frame in RGB, upright and on white. Raise `InvalidJobError` unless it has `image`'s size."""
-    try:
-        pixels = open_image(file)
-        if sorted(pixels.size) == sorted((image.width, image.height)):  # Only that size is known to be safe to decode.
-            pixels.load()
-            pixels = upright(pixels)
-    except (OSError, SyntaxError, ValueError, PIL.Image.DecompressionBombError) as error:
-        raise InvalidJobError(f"image {image.digest} cannot be decoded ({type(error).__name__})") from None
-    if pixels.size != (image.width, image.height):
-        raise InvalidJobError(
-            f"image {image.digest} does not have the {image.width} by {image.height} pixels that its token ids declare"
-        )
-
-    if pixels.mode == "I;16":  # Pillow would clip the values to 8 bits. 257 scales 65,535 to 255.
-        pixels = pixels.point(lambda value: value / 257).convert("L")
-    result = PIL.Image.new("RGB", pixels.size, "white")  # It has no EXIF data, which a processor would apply again.
-    pixels = pixels.convert("RGBA") if pixels.has_transparency_data else pixels
-    result.paste(pixels, mask=pixels if pixels.mode == "RGBA" else None)
-    return result
 
 
 class JobImages:

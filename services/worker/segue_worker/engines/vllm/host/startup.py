@@ -14,12 +14,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from segue_worker.engines.images.tokens import TextOnlyError
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
 from segue_worker.engines.vllm.host.connector import transfer_config
 from segue_worker.engines.vllm.host.internals.cache import check_windows, model_properties
 from segue_worker.engines.vllm.host.internals.config import create_config, disconnect_hub, parse_arguments
 from segue_worker.engines.vllm.host.internals.core import start_engine
-from segue_worker.engines.vllm.host.internals.images import ImageProcessor, TextOnlyError, load_processor
+from segue_worker.engines.vllm.host.internals.images import ImageProcessor, load_processor
 from segue_worker.engines.vllm.host.model import check_model
 from segue_worker.engines.vllm.host.protocol import Channel, Checked, HostStartError, Start
 from segue_worker.engines.vllm.host.sampling import ENGINE_ARGUMENTS

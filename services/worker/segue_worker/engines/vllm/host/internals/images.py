@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,15 +36,15 @@ from vllm.multimodal.inputs import (
 from vllm.multimodal.processing import ProcessorInputs, TimingContext
 
 from segue.image_rules import FAMILIES, ImageRule
-from segue.images import MAX_IMAGES, ImageSpan, check_size, find_image_spans
+from segue.images import MAX_IMAGES, ImageSpan
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.images.tokens import CHECKED_SIZES, ImageTokens, TextOnlyError, find_family, with_overrides
 from segue_worker.engines.vllm.host.images import JobImages
 from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.protocol import Submit
 
 MAX_PROCESSED_PIXELS = 1 << 21  # It admits 1920 by 1080 pixels.
-_CHECKED_SIZES = ((1500, 1500), (40, 30), (90, 1300))  # A large, a tiny and a narrow image, to test the rule.
 _GRID_FIELD = "image_grid_thw"  # An image's size in patches: time, height and width.
 _MAX_REASON_CHARS = 300  # For the message of a `TextOnlyError`.
 # The engine arguments that turn images on.
@@ -56,10 +57,6 @@ _IMAGE_ARGUMENTS: Mapping[str, Any] = {
     "video_pruning_rate": None,
     "disable_chunked_mm_input": False,
 }
-
-
-class TextOnlyError(Exception):
-    """The model cannot take images, but can still serve text. The message is the reason, which clients can see."""
 
 
 class ExpandedPrompt(NamedTuple):
@@ -81,13 +78,7 @@ def load_processor(text_only: Any, configure: Callable[[Mapping[str, Any]], Any]
         TextOnlyError: If the model cannot take images, for any reason.
     """
     model = text_only.model_config
-    model_type = model.hf_config.model_type
-    if not model.is_multimodal_model:
-        raise TextOnlyError("it has no vision encoder")
-    # A family is a set of model types whose images follow the same rule.
-    family = next((name for name, family in FAMILIES.items() if model_type.startswith(family.model_types)), None)
-    if family is None:
-        raise TextOnlyError(f"Segue has no rule for the images of {model_type} models")
+    family = find_family(model.hf_config.model_type, has_vision_encoder=model.is_multimodal_model)
     if getattr(model.multimodal_config.limit_per_prompt.get("image"), "count", None) == 0:
         raise TextOnlyError("its worker has an image limit of 0 in --limit-mm-per-prompt")
 
@@ -111,13 +102,6 @@ def _tensor_names(file: Path) -> list[str]:
         return list(tensors.keys())
 
 
-def _effective_settings(processor: Any, overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a transformers processor's image settings with the operator's overrides. `size` is merged key by key."""
-    defaults = processor.image_processor.to_dict() | {"image_seq_len": getattr(processor, "image_seq_len", None)}
-    size = {**(defaults.get("size") or {}), **overrides.get("size", {})}
-    return {**defaults, **overrides, "size": size}
-
-
 class ImageProcessor:
     """A model's processor, and the rule that predicts its tokens. The constructor raises unless the two agree.
 
@@ -136,13 +120,14 @@ class ImageProcessor:
 
         multimodal_config = model.multimodal_config
         overrides = multimodal_config.mm_processor_kwargs or {}  # The operator's --mm-processor-kwargs.
-        overrides = {**overrides, **overrides.get("images_kwargs", {})}
         processor = info.get_hf_processor()
-        processor_settings = _effective_settings(processor, overrides)
+        saved = processor.image_processor.to_dict() | {"image_seq_len": getattr(processor, "image_seq_len", None)}
+        processor_settings = with_overrides(saved, overrides)
         rule_settings = FAMILIES[family].read_settings(processor_settings)  # The few that decide an image's tokens.
 
         # Scale large images down, unless the operator has chosen a size. The rule and vLLM's config must both change.
-        is_size_given = "max_pixels" in overrides or "size" in overrides
+        given = with_overrides({}, overrides)
+        is_size_given = "max_pixels" in given or given["size"]
         if rule_settings.get("max_pixels", 0) > MAX_PROCESSED_PIXELS and not is_size_given:
             rule_settings["max_pixels"] = MAX_PROCESSED_PIXELS
             # Despite their names, both of these are areas in pixels.
@@ -158,20 +143,18 @@ class ImageProcessor:
         # The round trip turns every value into plain JSON.
         self.settings = json.loads(json.dumps([processor_settings, rule_settings, numerics], default=str))
 
-        # Look up all ids now, because later only the thread that preprocesses may use the tokenizer.
-        tokenizer = info.get_tokenizer()
+        tokenizer = info.get_tokenizer()  # Later, only the thread that preprocesses may use it.
+        encode = partial(tokenizer.encode, add_special_tokens=False)
+        self._tokens = ImageTokens(self.rule, encode, tokenizer.get_added_vocab())
         self._placeholder_id = processor.image_token_id
-        self._marker_ids = tokenizer.encode(self.rule.marker, add_special_tokens=False)
-        self._ids_by_text = {text: tokenizer.encode(text, add_special_tokens=False)[0] for text in ("\n", "\n\n")}
-        self._ids_by_text |= tokenizer.get_added_vocab()
 
-        for sides in _CHECKED_SIZES:  # `process` raises if the rule mispredicts an image.
+        for sides in CHECKED_SIZES:  # `process` raises if the rule mispredicts an image.
             self.process(PIL.Image.new("RGB", sides))
         self._configure_scheduler()
 
     def process(self, pixels: PIL.Image.Image) -> Any:
         """Return the encoder's input for an image. Raise `InvalidJobError` if the rule has mispredicted its tokens."""
-        inputs = ProcessorInputs(self._marker_ids, self._processor.info.parse_mm_data({"image": [pixels]}))
+        inputs = ProcessorInputs(self._tokens.marker_ids, self._processor.info.parse_mm_data({"image": [pixels]}))
         result = self._processor.apply(inputs, TimingContext(enabled=False))
         (item,) = result["mm_kwargs"]["image"]
 
@@ -190,26 +173,21 @@ class ImageProcessor:
             max_embeddings: The most embeddings that vLLM's encoder can compute for one image.
 
         Raises:
-            ValueError: If the images are too many or too large, or their ids do not match their sizes.
+            InvalidJobError: If the images are too many or too large, or their ids do not match their sizes.
         """
         tokens = TokenIds(submit.tokens)
-        spans = find_image_spans(tokens)
+        spans = self._tokens.checked_spans(tokens, submit.output_start)
         if not spans:
             return ExpandedPrompt(tokens, features=[], images=None)
-        if len(spans) > MAX_IMAGES or spans[-1].end > submit.output_start:
-            raise InvalidJobError(f"a request may have {MAX_IMAGES} images, all in its prompt; it has {len(spans)}")
 
         expanded = np.frombuffer(tokens.data, np.uint32).copy()
         features = []
         embedding_spans = []
         for start, end, image in spans:
-            check_size(image.width, image.height)
             ids, grid = self._apply_rule(image.width, image.height)
             embedded = np.flatnonzero(ids == self._placeholder_id)  # The other ids are text, such as separators.
-            name = f"an image of {image.width} by {image.height} pixels"
-            if len(ids) != end - start:
-                raise InvalidJobError(f"{name} takes {len(ids)} tokens, but the prompt has {end - start} for it")
             if len(embedded) > max_embeddings:  # vLLM would never schedule it.
+                name = f"an image of {image.width} by {image.height} pixels"
                 raise InvalidJobError(f"{name} exceeds the encoder's {max_embeddings} tokens; send a smaller one")
             expanded[start:end] = ids
 
@@ -241,8 +219,7 @@ class ImageProcessor:
             merge = model.hf_config.vision_config.spatial_merge_size  # Patches along each side of a cell.
             patches = torch.tensor([1, layout.rows * merge, layout.columns * merge])
             grid[_GRID_FIELD] = MultiModalFieldElem(patches, MultiModalBatchedField(keep_on_cpu=True))
-        texts, counts = zip(*layout.tokens, strict=True)
-        return np.repeat([self._ids_by_text[text] for text in texts], counts), grid
+        return self._tokens.ids(width, height), grid
 
     def _configure_scheduler(self) -> None:
         """Change `self.config` so that no step splits an image, if the model needs that.

@@ -1,7 +1,6 @@
 """Fetch a request's images from the bucket, in the worker. No image is written to a file.
 
-Each image is passed on to the host as it arrives. The host keeps the files in memory until the job's prefill is over,
-so a budget limits their total size:
+An engine keeps the files in memory until the job's prefill is over, so a budget limits their total size:
 
 1. The job reads the sizes of its images.
 2. It takes all its bytes from the budget at once. Jobs that each held a part could block each other for ever.
@@ -22,8 +21,14 @@ from weakref import WeakValueDictionary
 
 from segue.continuation.tenancy import image_digest, owner
 from segue.images import MAX_IMAGE_BYTES, image_key
+from segue.protocol.messages import AssignmentId
 from segue.s3.async_client import AsyncS3Client
+from segue.s3.errors import StoreError
+from segue.service.logs import get_logger
 from segue_worker.byte_gate import ByteGate
+from segue_worker.engines.base import JobEnded
+
+log = get_logger(__name__)
 
 T = TypeVar("T")
 
@@ -31,7 +36,7 @@ BUDGET_BYTES = 512 << 20  # For the image files of all jobs.
 # The fraction of the budget that one tenant may hold. A larger job is charged only this much, which is over half, so
 # only one such job runs at a time.
 _TENANT_SHARE = 0.75
-CONCURRENT_READS = 8  # The worker itself holds only this many files.
+CONCURRENT_READS = 8
 _BUDGET_TIMEOUT_S = 120.0  # Bytes return to the budget only as the prefills of earlier jobs end.
 # A read may take this long, plus the time for all bytes in the budget at this rate.
 _TIMEOUT_S = 10.0
@@ -44,6 +49,17 @@ class ImagesLostError(Exception):
     def __init__(self, digests: Collection[str]) -> None:
         super().__init__(f"the bucket has lost {len(digests)} of the prompt's images; send them again")
         self.digests = tuple(digests)
+
+
+FETCH_ERRORS = (ImagesLostError, StoreError, TimeoutError)
+
+
+def report_failed_fetch(assignment: AssignmentId, error: Exception) -> JobEnded:
+    """Return the last event of a job whose fetch has raised one of `FETCH_ERRORS`, and log a fault of the bucket."""
+    if isinstance(error, ImagesLostError):
+        return JobEnded(assignment, error=str(error), invalid=True, lost_images=error.digests)
+    log.warning("cannot read a prompt's images", error=str(error) or "the object store is too slow")
+    return JobEnded(assignment, error="the prompt's images are unavailable on this worker; retry")
 
 
 class _TenantLimits:

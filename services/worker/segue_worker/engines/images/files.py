@@ -1,0 +1,51 @@
+"""Check an image's file against the size that a prompt declares, by which its tokens were counted, and decode it."""
+
+from __future__ import annotations
+
+import PIL.Image
+
+from segue.image_orientation import open_image, upright
+from segue.images import Image
+from segue_worker.engines.base import InvalidJobError
+
+_PILLOW_ERRORS = (OSError, SyntaxError, ValueError, PIL.Image.DecompressionBombError)
+
+
+def check_header(file: bytes, image: Image) -> PIL.Image.Image:
+    """Open a file without decoding it. Raise `InvalidJobError` unless it has `image`'s sides, in either order."""
+    try:
+        opened = open_image(file)
+    except _PILLOW_ERRORS as error:
+        raise _undecodable(image, error) from None
+    if sorted(opened.size) != sorted((image.width, image.height)):
+        raise _wrong_size(image)
+    return opened
+
+
+def decode(file: bytes, image: Image) -> PIL.Image.Image:
+    """Return the first frame in RGB, upright and on white. Raise `InvalidJobError` unless it has `image`'s size."""
+    pixels = check_header(file, image)  # Only that size is known to be safe to decode.
+    try:
+        pixels.load()
+        pixels = upright(pixels)
+    except _PILLOW_ERRORS as error:
+        raise _undecodable(image, error) from None
+    if pixels.size != (image.width, image.height):
+        raise _wrong_size(image)
+
+    if pixels.mode == "I;16":  # Pillow would clip the values to 8 bits. 257 scales 65,535 to 255.
+        pixels = pixels.point(lambda value: value / 257).convert("L")
+    result = PIL.Image.new("RGB", pixels.size, "white")  # It has no EXIF data, which a processor would apply again.
+    pixels = pixels.convert("RGBA") if pixels.has_transparency_data else pixels
+    result.paste(pixels, mask=pixels if pixels.mode == "RGBA" else None)
+    return result
+
+
+def _undecodable(image: Image, error: Exception) -> InvalidJobError:
+    return InvalidJobError(f"image {image.digest} cannot be decoded ({type(error).__name__})")
+
+
+def _wrong_size(image: Image) -> InvalidJobError:
+    return InvalidJobError(
+        f"image {image.digest} does not have the {image.width} by {image.height} pixels that its token ids declare"
+    )
