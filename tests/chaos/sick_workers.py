@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
+from statistics import median
 
 import grpc
 
@@ -45,7 +46,8 @@ _PACE_REPORT_S = 30.0
 _SHORT_TOKENS = 16
 _LONG_TOKENS = 1_000
 _DOCUMENT_TOKENS = 600
-_HEALTHY_SAMPLES = 4  # A worker learns its usual pace from three samples, and the first may be an old one.
+_BASELINE_SAMPLES = 3  # A worker learns its usual pace at a load from this many samples.
+_OLD_SAMPLES = 2  # When the load changes, one sample has been reported already and another has begun.
 _SERVER_RUN_S = 0.01
 _MIN_SERVER_CORES = 0.1  # Limits a pause to a second, so that a slow server does not look hung.
 _FAILS_REQUESTS = "worker suspended: it fails requests"
@@ -101,18 +103,23 @@ class SickWorkers:
     @asynccontextmanager
     async def _slow_down(self, worker: Replica, streams: list[Stream]) -> AsyncIterator[str]:
         async with self._asking(partial(_question, _LONG_TOKENS)) as stop_asking:
-            healthy_steps_ms = set()
+            healthy_steps_ms: list[float] = []
             async for _ in until(f"{worker.name} knows its usual pace, and has begun a long answer"):
                 status = await self._cluster.describe(worker)
-                healthy_steps_ms.add(status.observation.pace.step_ms)
+                step_ms = status.observation.pace.step_ms
+                if step_ms and step_ms not in healthy_steps_ms:
+                    healthy_steps_ms.append(step_ms)
                 stream = self._young_answer({assignment.request_id for assignment in status.assignments})
-                if stream and len(healthy_steps_ms - {0}) >= _HEALTHY_SAMPLES:
+                if stream and len(healthy_steps_ms) >= _OLD_SAMPLES + _BASELINE_SAMPLES:
                     break
             streams.append(stream)
             stop_asking.set()
 
+            # The worker compares its steps with these, which are long if another process was starting meanwhile.
+            healthy_step_s = median(healthy_steps_ms[-_BASELINE_SAMPLES:]) / 1e3
+            self._log.announce(f"{worker.name}: healthy steps of {1e3 * healthy_step_s:.0f} ms")
             server = self._servers.get(worker.name)
-            slowness = throttled(server.engine_pid()) if server else self._sick(worker, Sickness.SLOW)
+            slowness = throttled(server.engine_pid()) if server else self._sick(worker, Sickness.SLOW, healthy_step_s)
             with self._log.watch("it has become slow", f"worker={worker.worker_id} ") as suspensions, slowness:
                 next_report_s = time.monotonic() + _PACE_REPORT_S
                 async for _ in until(f"a router has suspended {worker.name} as slow"):
@@ -199,8 +206,8 @@ class SickWorkers:
             self._problems.append(f"a worker was suspended because {worker.name} had stored NaN")
 
     @contextmanager
-    def _sick(self, worker: Replica, sickness: Sickness) -> Iterator[None]:
-        self._cluster.sickness.infect(worker.worker_id, sickness)
+    def _sick(self, worker: Replica, sickness: Sickness, healthy_step_s: float = 0.0) -> Iterator[None]:
+        self._cluster.sickness.infect(worker.worker_id, sickness, healthy_step_s=healthy_step_s)
         try:
             yield
         finally:

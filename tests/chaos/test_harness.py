@@ -7,6 +7,7 @@ import json
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +19,7 @@ from tests.chaos.log import Log
 from tests.chaos.report import Report
 from tests.chaos.schedule import GREEDY, KINDS, Fault, Kind, make_schedule
 from tests.support.answer_kinds import FORCED_CALL, JSON_ANSWER, PENALTIES
+from tests.support.sickness import Sickness, SicknessSwitch, stretched_step_s
 
 
 def fault(component: str, action: str, target: str, duration_s: float = 0) -> Fault:
@@ -65,6 +67,22 @@ def test_a_seed_fixes_the_schedule_and_each_round_has_every_fault() -> None:
     assert schedule == make_schedule(seed=1, rounds=5, round_s=180) != make_schedule(seed=2, rounds=5, round_s=180)
     assert Counter(entry.kind for entry in schedule) == dict.fromkeys(KINDS, 5)
     assert 890 < schedule[-1].at_s < 5 * 180  # The last fault is in the last of the equal slots.
+
+
+def test_a_slow_worker_stays_ten_times_slower_when_the_machine_becomes_faster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SICKNESS_FOLDER", str(tmp_path))
+    monkeypatch.setenv("SICKNESS_MIN_STEP_S", "0.008")
+    monkeypatch.setenv("SEGUE_WORKER_WORKER_ID", "worker-0")
+    switch = SicknessSwitch(tmp_path)
+
+    switch.infect("worker-0", Sickness.SLOW, healthy_step_s=0.03)
+    assert stretched_step_s(elapsed_s=0.005) == pytest.approx(0.3)
+    assert stretched_step_s(elapsed_s=0.04) == pytest.approx(0.4)
+
+    switch.cure("worker-0")
+    assert stretched_step_s(elapsed_s=0.005) == 0.008
 
 
 def test_a_third_worker_and_its_disk_get_faults_too() -> None:

@@ -11,6 +11,7 @@ import math
 import os
 import sys
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -50,18 +51,38 @@ class SicknessSwitch:
         """Wrap a worker that is started with `python -m MODULE`."""
         return wrap_spec(spec, __name__, **{_FOLDER_VARIABLE: str(self.folder), _STEP_VARIABLE: str(self.min_step_s)})
 
-    def infect(self, worker_id: str, sickness: Sickness) -> None:
-        (self.folder / f"{worker_id}.{sickness.name}").touch()
+    def infect(self, worker_id: str, sickness: Sickness, *, healthy_step_s: float = 0.0) -> None:
+        """Make a worker sick until `cure`.
+
+        Args:
+            healthy_step_s: A slow step takes at least `SLOWDOWN` times this long, even if the machine has become
+                faster since the worker measured it.
+        """
+        (self.folder / f"{worker_id}.{sickness.name}").write_text(str(healthy_step_s))
 
     def cure(self, worker_id: str) -> None:
         for sickness in Sickness:
             (self.folder / f"{worker_id}.{sickness.name}").unlink(missing_ok=True)
 
 
+def stretched_step_s(elapsed_s: float) -> float:
+    """Return how long a step of this worker must take, if its work has taken `elapsed_s`."""
+    step_s = max(elapsed_s, float(os.environ[_STEP_VARIABLE]))
+    if not _strikes(Sickness.SLOW):
+        return step_s
+    with suppress(FileNotFoundError, ValueError):  # The switch may be deleting or writing the file.
+        healthy_step_s = float(_switch_file(Sickness.SLOW).read_text())
+        step_s = max(step_s, healthy_step_s)
+    return SLOWDOWN * step_s
+
+
+def _switch_file(sickness: Sickness) -> Path:
+    return Path(os.environ[_FOLDER_VARIABLE]) / f"{os.environ['SEGUE_WORKER_WORKER_ID']}.{sickness.name}"
+
+
 def _strikes(sickness: Sickness) -> bool:
     """Return whether this worker has the sickness now, and print its symptom if so."""
-    path = Path(os.environ[_FOLDER_VARIABLE]) / f"{os.environ['SEGUE_WORKER_WORKER_ID']}.{sickness.name}"
-    if not path.exists():
+    if not _switch_file(sickness).exists():
         return False
     print(sickness.symptom, file=sys.stderr, flush=True)
     return True
@@ -77,10 +98,7 @@ def _patch_steps() -> None:
         """Stretch the whole step, because the tiny model's forward pass is only a part of it."""
         if decodes or prefills:
             elapsed_s = time.perf_counter() - started_s
-            step_s = max(elapsed_s, float(os.environ[_STEP_VARIABLE]))
-            if _strikes(Sickness.SLOW):
-                step_s *= SLOWDOWN
-            time.sleep(step_s - elapsed_s)
+            time.sleep(stretched_step_s(elapsed_s) - elapsed_s)
         record_step(loop, decodes, prefills, started_s)
 
     def sick_forward(*arguments: Any) -> list[Any]:
