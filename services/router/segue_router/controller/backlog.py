@@ -119,7 +119,7 @@ class Backlog:
 
     def later_steps_wait(self, request: GenerationRequest) -> bool:
         """Return whether later steps of the request's tenant and model wait, and are at least as urgent as it is."""
-        return any(group.task_step is TaskStep.LATER for group in self._own_totals(request))
+        return _has_later_steps(self._own_totals(request))
 
     def wait(self, request: GenerationRequest, demand: Demand) -> Wait:
         """Predict the wait of a new request. Its `demand` gives this router's part of the workers and free lanes."""
@@ -127,7 +127,7 @@ class Backlog:
 
         # The request waits for its own tenant's requests that are at least as urgent.
         own_totals = self._own_totals(request)
-        if request.task_step is not TaskStep.FIRST and self.later_steps_wait(request):
+        if request.task_step is not TaskStep.FIRST and _has_later_steps(own_totals):
             # Most first steps are then shed within seconds, so their long prompts must not cause chats to be shed.
             own_totals = {group: work for group, work in own_totals.items() if group.task_step is not TaskStep.FIRST}
         own_work = self._add_up(request.tenant, own_totals.values())
@@ -166,3 +166,7 @@ class Backlog:
             prefill_ms=sum(work.prefill_ms for work in totals),
             decode_ms=sum(work.decode_ms for work in totals) * self._output_fractions.get(tenant, 1.0),
         )
+
+
+def _has_later_steps(groups: Collection[_Group]) -> bool:
+    return any(group.task_step is TaskStep.LATER for group in groups)

@@ -704,7 +704,6 @@ class RouterMachine:
 
     def _shed(self, state: RequestState, reason: str, *, retry_after_ms: int) -> None:
         """Refuse a new request because of overload, and record that decision."""
-        self._record_decision(state)
         self._effects.append(RecordDecision(state.decision_to_shed(reason, self._now)))
         detail = f"the cluster is overloaded: {reason}; try again later"
         self._fail(state, StatusCode.RESOURCE_EXHAUSTED, detail, min(retry_after_ms, _MAX_RETRY_AFTER_MS))
