@@ -87,7 +87,12 @@ async def _start_without_purges(worker: Worker, service: Service, client: object
     storage.cleanup_version = lambda owner: ""
 
 
-@cached(LRUCache(256), key=lambda model, request: (model.fingerprint, request.request_id, len(request.tokens)))
+def _prompt_key(model: Model, request: GenerationRequest) -> tuple[str, str, str, int]:
+    """Identify an attempt's input. A later attempt may have more tokens, or another cache salt."""
+    return model.fingerprint, request.request_id, request.cache_salt, len(request.tokens)
+
+
+@cached(LRUCache(256), key=_prompt_key)
 def _hash_prompt_once(model: Model, request: GenerationRequest) -> HashedPrompt:
     """Save the CPU time of hashing a waiting request for each of its plans."""
     return hash_prompt(model, request)
