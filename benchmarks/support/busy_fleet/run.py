@@ -11,6 +11,7 @@ import multiprocessing
 import random
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from statistics import mean
 from typing import NamedTuple
@@ -39,7 +40,7 @@ class _StandbySample(NamedTuple):
     copied_tokens: int
 
 
-class Run:
+class Run(ABC):
     """A cluster and its users."""
 
     user_type: type[User] = User
@@ -74,6 +75,21 @@ class Run:
             conversation.add_done_callback(raise_failure)
             self._conversations.append(conversation)
         await asyncio.sleep(_WARM_UP_S)
+
+    @abstractmethod
+    async def measure(self, fault: str) -> dict[str, float]:
+        """Cause a fault in the warm cluster, and return the figures."""
+
+    def _check_suspensions(self) -> None:
+        """Fail if a worker is suspended, since no fault makes one sick."""
+        for router in self._cluster.routers:
+            suspended = router.monitor.fleet.suspensions.suspended
+            if suspended:
+                raise RuntimeError(f"healthy workers are suspended: {suspended}")
+
+
+class ConversationRun(Run):
+    """Measures how a fault stalls the users' answers."""
 
     async def measure(self, fault: str) -> dict[str, float]:
         """Cause a fault, wait for all answers, and return the figures."""
@@ -120,13 +136,6 @@ class Run:
             self._check_suspensions()
             samples.append(_StandbySample(time.monotonic(), *self._cluster.standby_tokens()))
             await asyncio.sleep(SAMPLE_INTERVAL_S)
-
-    def _check_suspensions(self) -> None:
-        """Fail if a worker is suspended, since no fault makes one sick."""
-        for router in self._cluster.routers:
-            suspended = router.monitor.fleet.suspensions.suspended
-            if suspended:
-                raise RuntimeError(f"healthy workers are suspended: {suspended}")
 
 
 def _copied_percent(samples: Sequence[_StandbySample]) -> float:

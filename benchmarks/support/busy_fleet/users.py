@@ -59,7 +59,7 @@ class Answer:
         self.arrivals: list[Arrival] = []
         self.refusals = 0
         self.workers: set[str] = set()
-        self.request = request
+        self._request = request
         self._outcomes: asyncio.Queue[Delivery] = asyncio.Queue()
 
     async def receive_from(self, routers: Iterable[Router]) -> bool:
@@ -77,11 +77,11 @@ class Answer:
         for router in routers:
             if retry_after_s:
                 await asyncio.sleep(retry_after_s)
-            router.requests.submit(Submission(self.request), self)
+            router.requests.submit(Submission(self._request), self)
             outcome = await self._outcomes.get()
             if isinstance(outcome, CompletedDelivery):
-                if self.tokens != list(islice(echo_tokens(self.request), self.request.max_new_tokens)):
-                    raise RuntimeError(f"request {self.request.request_id} got wrong tokens")
+                if self.tokens != list(islice(echo_tokens(self._request), self._request.max_new_tokens)):
+                    raise RuntimeError(f"request {self._request.request_id} got wrong tokens")
                 return True
             if self.tokens or not isinstance(outcome, ErrorDelivery) or outcome.code != StatusCode.RESOURCE_EXHAUSTED:
                 raise RuntimeError(f"a request failed after {len(self.tokens)} tokens: {outcome}")
