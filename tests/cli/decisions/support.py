@@ -10,6 +10,19 @@ from segue_router.controller.effects import AttemptRecord, Decision, Outcome
 from segue_router.decisions.records import to_record
 from tests.services.router.routing.support import random_case
 
+_EMPTY_DECISION = Decision(
+    request_id="",
+    plan_id=1,
+    tenant="acme",
+    model="m",
+    prompt_tokens=100,
+    resumed_at=0,
+    decided_ms=0.0,
+    ranked=(),
+    pruned=(),
+    attempts=(),
+)
+
 
 def random_record(seed: int, workers: int = 20, avoid: tuple[str, ...] = ()) -> decisions_pb2.DecisionRecord:
     """Record a decision in which the first candidate declined and the second completed."""
@@ -33,16 +46,10 @@ def random_record(seed: int, workers: int = 20, avoid: tuple[str, ...] = ()) -> 
         decline=DeclineReason.UNSPECIFIED,
         measured_ttft_ms=11.0,
     )
-    decision = Decision(
+    decision = replace(
+        _EMPTY_DECISION,
         request_id=case.request.request_id,
-        plan_id=1,
-        tenant="acme",
-        model="m",
-        prompt_tokens=100,
-        resumed_at=0,
-        decided_ms=0.0,
         ranked=case.plan(avoid=avoid).ranked,
-        pruned=(),
         attempts=(declined, completed),
         avoid=avoid,
         revision=5,
@@ -52,18 +59,5 @@ def random_record(seed: int, workers: int = 20, avoid: tuple[str, ...] = ()) -> 
 
 def shed_record() -> decisions_pb2.DecisionRecord:
     """Record the refusal of a task's first step."""
-    decision = Decision(
-        request_id="refused",
-        plan_id=1,
-        tenant="acme",
-        model="m",
-        prompt_tokens=100,
-        resumed_at=0,
-        decided_ms=0.0,
-        ranked=(),
-        pruned=(),
-        attempts=(),
-        task_step=TaskStep.FIRST,
-        shed_reason="no room",
-    )
+    decision = replace(_EMPTY_DECISION, request_id="refused", task_step=TaskStep.FIRST, shed_reason="no room")
     return to_record(decision, router="router", decided_ms=1_000)
