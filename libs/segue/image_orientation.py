@@ -26,9 +26,12 @@ def open_image(file: bytes, reader: type[io.BytesIO] = io.BytesIO) -> PIL.Image.
     try:
         return PIL.Image.open(reader(file), formats=FORMATS)
     except PIL.UnidentifiedImageError:
-        # Pillow gives up on a JPEG whose EXIF resolution has the wrong type. Renaming the EXIF segment hides it.
-        without_exif = file.replace(b"Exif\0\0", b"None\0\0", 1)
-        return PIL.Image.open(reader(without_exif), formats=["JPEG"])
+        return PIL.Image.open(reader(without_exif(file)), formats=["JPEG"])
+
+
+def without_exif(jpeg: bytes) -> bytes:
+    """Hide the EXIF segment by renaming it. Pillow gives up on a JPEG whose EXIF resolution has the wrong type."""
+    return jpeg.replace(b"Exif\0\0", b"None\0\0", 1)
 
 
 def upright(image: PIL.Image.Image) -> PIL.Image.Image:

@@ -59,6 +59,7 @@ Json = dict[str, Any]
 
 REFERENCE = REPO_ROOT / "tests/support/vision_reference.py"
 SMOLVLM = "HuggingFaceTB/SmolVLM-256M-Instruct"
+WORD_QUESTION = "What word is written in the image?"
 PURGED_TENANT = "purged"
 SLOW_S = 600.0
 ANSWER_TOKENS = 8
@@ -137,6 +138,17 @@ class Site:
     gate: OutputGate
     bucket: AsyncS3Client
     api: openai.AsyncOpenAI
+
+    @classmethod
+    @asynccontextmanager
+    async def of(cls, deployment: Deployment, build: VllmBuild, gate: OutputGate) -> AsyncIterator[Site]:
+        s3 = deployment.cluster.s3_server
+        bucket = AsyncS3Client(S3Config(s3.endpoint, s3.bucket, s3.access_key, s3.secret_key), timeout_s=TIMEOUT_S)
+        try:
+            async with client(deployment.cluster.base_url) as api:
+                yield cls(deployment, build, gate, bucket, api.with_options(timeout=SLOW_S))
+        finally:
+            await bucket.close()
 
     def salt(self, tenant: str = DEFAULT_TENANT) -> str:
         return Tenant(tenant, self.deployment.cluster.tenant_secret).salt
@@ -227,52 +239,58 @@ async def run_site(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("segue_cli.embedded.cluster.service_spec", spec)
         patch.setenv("SEGUE_CONFIG", str(folder / "segue.toml"))
-        async with deploy(
-            model,
-            state=folder / "state",
-            engine="vllm",
-            workers=workers,
-            threads=1,
-            sink=print_log,
-            worker_settings=vllm_settings(arguments, build=build) | RELAXED_WORKER_SETTINGS | sizes | worker_settings,
-            router_settings=RELAXED_ROUTER_SETTINGS,
-            ingress_settings={"keys_file": str(keys_file), "request_deadline_s": str(2 * SLOW_S)},
-        ) as deployment:
-            s3 = deployment.cluster.s3_server
-            config = S3Config(s3.endpoint, s3.bucket, s3.access_key, s3.secret_key)
-            bucket = AsyncS3Client(config, timeout_s=TIMEOUT_S)
-            try:
-                async with client(deployment.cluster.base_url) as api:
-                    yield Site(deployment, build, gate, bucket, api.with_options(timeout=SLOW_S))
-            finally:
-                await bucket.close()
+        async with (
+            deploy(
+                model,
+                state=folder / "state",
+                engine="vllm",
+                workers=workers,
+                threads=1,
+                sink=print_log,
+                worker_settings=vllm_settings(arguments, build=build)
+                | RELAXED_WORKER_SETTINGS
+                | sizes
+                | worker_settings,
+                router_settings=RELAXED_ROUTER_SETTINGS,
+                ingress_settings={"keys_file": str(keys_file), "request_deadline_s": str(2 * SLOW_S)},
+            ) as deployment,
+            Site.of(deployment, build, gate) as site,
+        ):
+            yield site
+
+
+def written(word: str, colour: str) -> bytes:
+    image = PIL.Image.new("RGB", (1024, 256), colour)
+    PIL.ImageDraw.Draw(image).text((60, 20), word, "white", PIL.ImageFont.load_default(190))
+    return png(image)
+
+
+async def assert_official_clients_read_words(site: Site) -> None:
+    """Send a trained model one picture on each of the three APIs."""
+    model = site.deployment.model
+    messages = chat_of(written("FAILED", "red"), WORD_QUESTION)
+    chat = await site.api.chat.completions.create(model=model, messages=messages, temperature=0, max_tokens=12)
+    assert "FAILED" in chat.choices[0].message.content.upper()
+    response = await site.respond(input_of(written("PASSED", "green"), WORD_QUESTION), extra_body={})
+    assert "PASSED" in response.output_text.upper()
+
+    # vLLM depends on the `anthropic` package, and Segue does not.
+    url = site.deployment.cluster.base_url.removesuffix("/v1")
+    arguments = url, DEFAULT_TENANT, model, base64.b64encode(written("HELLO", "blue")).decode(), WORD_QUESTION
+    result = await run_command([site.build.python, "-c", ANTHROPIC_CLIENT, *arguments], SLOW_S)
+    assert "HELLO" in result.stdout.upper(), result.output
+    assert "image" in (await site.api.models.retrieve(model)).architecture["input_modalities"]
 
 
 @starts_vllm
 async def test_the_official_clients_read_a_word_from_a_picture(tmp_path: Path) -> None:
-    def written(word: str, colour: str) -> bytes:
-        image = PIL.Image.new("RGB", (1024, 256), colour)
-        PIL.ImageDraw.Draw(image).text((60, 20), word, "white", PIL.ImageFont.load_default(190))
-        return png(image)
-
-    question = "What word is written in the image?"
     async with run_site(tmp_path, SMOLVLM, VLLM_032_V1) as site:
-        model = site.deployment.model
-        url = site.deployment.cluster.base_url.removesuffix("/v1")
-        messages = chat_of(written("FAILED", "red"), question)
-        chat = await site.api.chat.completions.create(model=model, messages=messages, temperature=0, max_tokens=12)
-        assert "FAILED" in chat.choices[0].message.content.upper()
-        response = await site.respond(input_of(written("PASSED", "green"), question), extra_body={})
-        assert "PASSED" in response.output_text.upper()
-        # vLLM depends on the `anthropic` package, and Segue does not.
-        arguments = url, DEFAULT_TENANT, model, base64.b64encode(written("HELLO", "blue")).decode(), question
-        result = await run_command([site.build.python, "-c", ANTHROPIC_CLIENT, *arguments], SLOW_S)
-        assert "HELLO" in result.stdout.upper(), result.output
+        await assert_official_clients_read_words(site)
         assert await site.metric("fetched_images_total") == 3  # One for each client.
-        assert "image" in (await site.api.models.retrieve(model)).architecture["input_modalities"]
         # transformers' processor reads its template from a file that a worker does not download.
         commit = site.deployment.model_folder.name
         await asyncio.to_thread(hf_hub_download, SMOLVLM, "chat_template.json", revision=commit)
+        messages = chat_of(written("FAILED", "red"), WORD_QUESTION)
         await site.assert_as_in_transformers([await site.chat(messages)])
 
 

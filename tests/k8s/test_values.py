@@ -370,7 +370,7 @@ def yaml_examples(page: str) -> list[str]:
     return re.findall(r"(?s)```yaml\n(.*?)```", (REPO_ROOT / page).read_text())
 
 
-@pytest.mark.parametrize("page", ["docs/deploy.md", "docs/install.md", "docs/remote.md"])
+@pytest.mark.parametrize("page", ["docs/deploy.md", "docs/install.md", "docs/remote.md", "docs/api/images.md"])
 def test_documented_values_render_valid_settings(page: str) -> None:
     examples = yaml_examples(page)
     assert examples

@@ -3,7 +3,7 @@
 Each line of the `*_cases.jsonl` files has a request, its expected `status`, and `why` it matters. `after` names a case
 that must run first. `check` is a Python expression over `r` (the JSON response, or a stream's list of events), `h` (the
 headers) and `page_size`. For `CASES`, the cluster must serve `MODEL` with its full context of 8,192 tokens.
-`GRANITE_CASES` and `SMOLLM3_CASES` need those models, in float32.
+`GRANITE_CASES` and `SMOLLM3_CASES` need those models, in float32, and `IMAGE_CASES` need SmolVLM-256M.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ def _read_cases(*kinds: str) -> dict[str, Any]:
 CASES = _read_cases("api", "agent", "report")
 GRANITE_CASES = _read_cases("granite")
 SMOLLM3_CASES = _read_cases("smollm3")
-_ALL_CASES = CASES | GRANITE_CASES | SMOLLM3_CASES
+IMAGE_CASES = _read_cases("image")
+_ALL_CASES = CASES | GRANITE_CASES | SMOLLM3_CASES | IMAGE_CASES
 
 
 async def check_case(deployment: Deployment, name: str, page_size: int) -> None:

@@ -190,10 +190,12 @@ def _gate_remote() -> None:
             with prompts_path.open("a") as file:
                 file.write(json.dumps(prompt) + "\n")
 
-    async def complete_gated(client: Client, body: dict[str, Any], *arguments: Any) -> AsyncIterator[dict[str, Any]]:
+    async def complete_gated(
+        client: Client, body: dict[str, Any], *arguments: Any, **options: Any
+    ) -> AsyncIterator[dict[str, Any]]:
         record(body["prompt"])
         tokens = 0
-        async with aclosing(complete(client, body, *arguments)) as events:
+        async with aclosing(complete(client, body, *arguments, **options)) as events:
             async for merged in events:
                 for event in _one_event_per_token(merged):
                     while tokens >= _held_at():  # noqa: ASYNC110

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import io
 import json
+import struct
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 from typing import Any
 
 import PIL.Image
+from PIL.ExifTags import Base
 from tokenizers import AddedToken, Tokenizer
 
 from segue.image_rules import ImageRule
@@ -169,6 +171,14 @@ def picture(width: int, height: int, seed: int = 0, file_format: str = "PNG") ->
     )
     PIL.Image.merge("RGB", (*bands, PIL.Image.new("L", size, seed * 101 % 256))).save(file, file_format)
     return file.getvalue()
+
+
+def exif_that_pillow_cannot_open() -> bytes:
+    """Return EXIF data whose resolution has the wrong type. `PIL.Image.open` refuses a JPEG that has it."""
+    undefined_type = 7
+    tags = [struct.pack("<HHII", tag, undefined_type, 1, 2) for tag in (Base.XResolution, Base.ResolutionUnit)]
+    directory = struct.pack("<H", len(tags)) + b"".join(tags) + bytes(4)
+    return b"Exif\0\0II*\0\x08\0\0\0" + directory
 
 
 def add_processor(folder: Path, name: str) -> Path:

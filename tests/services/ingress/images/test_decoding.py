@@ -20,6 +20,7 @@ from PIL.ExifTags import Base
 from segue.images import FORMATS, MAX_IMAGE_BYTES, MAX_PIXELS
 from segue_ingress.errors import ApiError
 from segue_ingress.images.decoding import BadImageError, ImageDecoder, read_file
+from tests.support.vision_models import exif_that_pillow_cannot_open
 
 
 def saved(kind: str = "PNG", **options: Any) -> bytes:
@@ -170,8 +171,5 @@ async def test_an_image_is_not_blamed_when_the_decoder_is_killed() -> None:
 
 
 async def test_a_jpeg_is_read_although_its_exif_data_keeps_pillow_from_opening_it(decoder: ImageDecoder) -> None:
-    undefined_type = 7
-    tags = [struct.pack("<HHII", tag, undefined_type, 1, 2) for tag in (Base.XResolution, Base.ResolutionUnit)]
-    directory = struct.pack("<H", len(tags)) + b"".join(tags) + bytes(4)
-    file = saved("JPEG", exif=b"Exif\0\0II*\0\x08\0\0\0" + directory)
+    file = saved("JPEG", exif=exif_that_pillow_cannot_open())
     assert await decoder.measure(file, "", decode=True) == (40, 30)

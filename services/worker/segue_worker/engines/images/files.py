@@ -1,30 +1,31 @@
-"""Check an image's file against the size that a prompt declares, by which its tokens were counted, and decode it."""
+"""Prepare an image's file for vLLM. It must have the size that the prompt declares, which has decided its tokens."""
 
 from __future__ import annotations
 
+import io
+
 import PIL.Image
 
-from segue.image_orientation import open_image, upright
-from segue.images import Image
+from segue.image_orientation import open_image, upright, without_exif
+from segue.images import FORMATS, Image
 from segue_worker.engines.base import InvalidJobError
 
 _PILLOW_ERRORS = (OSError, SyntaxError, ValueError, PIL.Image.DecompressionBombError)
 
 
-def check_header(file: bytes, image: Image) -> PIL.Image.Image:
-    """Open a file without decoding it. Raise `InvalidJobError` unless it has `image`'s sides, in either order."""
+def checked_file(file: bytes, image: Image) -> bytes:
+    """Return the file for a server that decodes it. Raise `InvalidJobError` if its header is invalid or differs."""
+    _check_header(file, image)
     try:
-        opened = open_image(file)
-    except _PILLOW_ERRORS as error:
-        raise _undecodable(image, error) from None
-    if sorted(opened.size) != sorted((image.width, image.height)):
-        raise _wrong_size(image)
-    return opened
+        PIL.Image.open(io.BytesIO(file), formats=FORMATS)
+    except PIL.UnidentifiedImageError:  # The ingress accepts this file, but vLLM's plain call of Pillow would not.
+        return without_exif(file)
+    return file
 
 
 def decode(file: bytes, image: Image) -> PIL.Image.Image:
     """Return the first frame in RGB, upright and on white. Raise `InvalidJobError` unless it has `image`'s size."""
-    pixels = check_header(file, image)  # Only that size is known to be safe to decode.
+    pixels = _check_header(file, image)  # Only that size is known to be safe to decode.
     try:
         pixels.load()
         pixels = upright(pixels)
@@ -39,6 +40,17 @@ def decode(file: bytes, image: Image) -> PIL.Image.Image:
     pixels = pixels.convert("RGBA") if pixels.has_transparency_data else pixels
     result.paste(pixels, mask=pixels if pixels.mode == "RGBA" else None)
     return result
+
+
+def _check_header(file: bytes, image: Image) -> PIL.Image.Image:
+    """Open a file without decoding it. Raise `InvalidJobError` unless it has `image`'s sides, in either order."""
+    try:
+        opened = open_image(file)
+    except _PILLOW_ERRORS as error:
+        raise _undecodable(image, error) from None
+    if sorted(opened.size) != sorted((image.width, image.height)):
+        raise _wrong_size(image)
+    return opened
 
 
 def _undecodable(image: Image, error: Exception) -> InvalidJobError:

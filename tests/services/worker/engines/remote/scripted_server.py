@@ -85,6 +85,7 @@ class ScriptedServer:
     takes_logit_bias: bool = True
     adapters: dict[str, str] = field(default_factory=dict)  # Their paths by name.
     ranks: int = 1
+    max_context: int = 200_000
     version: str = "0.36.0"
     calls: asyncio.Queue[Call] = field(default_factory=asyncio.Queue)
     _port: int = field(init=False, default_factory=lambda: free_ports(1)[0])
@@ -123,7 +124,7 @@ class ScriptedServer:
             call.rank = int(headers["x-data-parallel-rank"])
         adapters = [{"id": name, "root": root, "parent": "served"} for name, root in self.adapters.items()]
         pages = {
-            "/v1/models": {"data": [{"id": "served", "root": self.root, "max_model_len": 200_000}, *adapters]},
+            "/v1/models": {"data": [{"id": "served", "root": self.root, "max_model_len": self.max_context}, *adapters]},
             "/version": {"version": self.version},
             "/metrics": 'vllm:cache_config_info{enable_prefix_caching="True",kv_cache_size_tokens="1024"} 1.0',
         }

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import io
-from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -15,16 +12,14 @@ import pytest
 from segue.continuation.tenancy import image_digest, owner
 from segue.images import MAX_IMAGE_BYTES, Image, image_key
 from segue.protocol.messages import FinishReason
-from segue.s3.async_client import AsyncS3Client
-from segue.s3.client import ObjectStat
 from segue.s3.errors import StoreDeniedError, StoreUnavailableError
-from segue.s3.settings import S3Config
 from segue.supervision import handle_crashes
 from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import JobEnded
 from segue_worker.engines.images import fetcher
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, Run, prompt
+from tests.services.worker.engines.images.bucket import MemoryBucket
 from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, make_ready, sampled, scripted
 from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain
 from tests.support.polling import until
@@ -33,43 +28,14 @@ FILE_BYTES = 100
 OTHER_SALT = "cd" * 32
 
 
-class Bucket(AsyncS3Client):
-    """The real client's retries around objects in memory. Requests wait while `open` is clear."""
-
-    def __init__(self) -> None:
-        super().__init__(S3Config(endpoint="127.0.0.1:1", bucket="bucket", access_key="key", secret_key="secret"))
-        self.objects: dict[str, bytes] = {}
-        self.open = asyncio.Event()
-        self.open.set()
-        self.calls: Counter[str] = Counter()
-        self.waiting = 0
-        self.error = lambda: None
-        self._client = SimpleNamespace(
-            stat=lambda key: ObjectStat(len(self.objects[key])) if key in self.objects else None,
-            download=lambda key, *_: io.BytesIO(self.objects[key]) if key in self.objects else None,
-            close=self._client.close,
-        )
-
+class Bucket(MemoryBucket):
     def upload(self, *numbers: int, length: int = PAGE, salt: str = SALT) -> tuple[int, ...]:
         """Store an image for each number, and return their runs."""
         tokens: list[int] = []
         for number in numbers:
-            digest = image_digest(salt, file_of(number))
-            self.objects[image_key(owner(salt), digest)] = file_of(number)
+            digest = self.store(file_of(number), salt)
             tokens += Image(digest, 64, 64).placeholder_ids(length)
         return tuple(tokens)
-
-    async def _attempt(self, operation, request, timeout_s):
-        self.waiting += 1
-        try:
-            await self.open.wait()
-        finally:
-            self.waiting -= 1
-        self.calls[operation] += 1
-        error = self.error()
-        if error:
-            raise error
-        return request()
 
 
 def file_of(number: int) -> bytes:

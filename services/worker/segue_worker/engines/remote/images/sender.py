@@ -28,7 +28,7 @@ from segue.service.logs import get_logger
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.images.fetcher import ImageFetcher
-from segue_worker.engines.images.files import check_header
+from segue_worker.engines.images.files import checked_file
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import AbortedError, EngineError, Json
 from segue_worker.engines.remote.images.generate_api import ImagePart
@@ -188,5 +188,4 @@ def _uuid(image: Image, cache_salt: str) -> str:
 
 
 def _check_and_encode(file: bytes, image: Image) -> bytes:
-    check_header(file, image)
-    return base64.b64encode(file)
+    return base64.b64encode(checked_file(file, image))

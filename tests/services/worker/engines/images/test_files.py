@@ -1,0 +1,59 @@
+"""A file is decoded as it is meant to be seen, and only if it has its declared size."""
+
+import io
+from typing import Any
+
+import PIL.Image
+import PIL.ImageOps
+import pytest
+from PIL.ExifTags import Base
+
+from segue.images import Image
+from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.images.files import decode
+from tests.support.vision_models import picture
+
+IMAGE = Image(digest="a", width=3, height=2)
+FILE = picture(3, 2)
+
+
+def saved(pixels: PIL.Image.Image, file_format: str = "PNG", **options: Any) -> bytes:
+    file = io.BytesIO()
+    pixels.save(file, file_format, **options)
+    return file.getvalue()
+
+
+@pytest.mark.parametrize("orientation", range(10))
+def test_an_image_is_rotated_once_as_its_exif_data_asks(orientation: int) -> None:
+    exif = PIL.Image.Exif()
+    exif[Base.Orientation] = orientation
+    file = saved(PIL.Image.open(io.BytesIO(picture(30, 20))), "JPEG", exif=exif)
+    upright = PIL.ImageOps.exif_transpose(PIL.Image.open(io.BytesIO(file)))
+    assert PIL.ImageOps.exif_transpose(decode(file, Image("a", *upright.size))).tobytes() == upright.tobytes()
+    with pytest.raises(InvalidJobError, match="does not have"):
+        decode(file, Image("a", upright.height, upright.width))
+
+
+@pytest.mark.parametrize(
+    ("mode", "color", "options", "expected"),
+    [
+        ("RGBA", (0, 0, 0, 0), {}, 255),
+        ("LA", (0, 128), {}, 127),
+        ("P", 0, {"transparency": 0}, 255),
+        ("RGB", (9, 9, 9), {"transparency": (9, 9, 9)}, 255),
+        ("I;16", 257 * 100, {}, 100),
+        ("I;16", 257 * 100, {"transparency": 1}, 100),
+        ("1", 0, {}, 0),
+        ("CMYK", (0, 0, 0, 255), {"file_format": "JPEG"}, 0),
+        ("L", 7, {"file_format": "GIF", "save_all": True, "append_images": [PIL.Image.new("L", (3, 2), 99)]}, 7),
+    ],
+)
+def test_any_mode_gives_the_first_frame_on_white(mode: str, color: Any, options: dict[str, Any], expected: int) -> None:
+    assert decode(saved(PIL.Image.new(mode, (3, 2), color), **options), IMAGE).getpixel((0, 0)) == (expected,) * 3
+
+
+@pytest.mark.parametrize("kind", ["PNG", "JPEG", "WEBP"])
+def test_an_image_with_unreadable_exif_data_is_decoded_as_it_is(kind: str) -> None:
+    pixels = PIL.Image.open(io.BytesIO(FILE))
+    file = saved(pixels, kind, exif=b"Exif\0\0not a header", dpi=(72, 72))
+    assert decode(file, IMAGE).tobytes() == decode(saved(pixels, kind), IMAGE).tobytes()
