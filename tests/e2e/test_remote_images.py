@@ -9,9 +9,9 @@ from pathlib import Path
 
 import openai
 import pytest
+from huggingface_hub import snapshot_download
 
 from segue_cli.embedded.children import State
-from segue_cli.embedded.models import default_cache, prepare
 from segue_worker.engines.remote.images.generate_api import FLAG
 from tests.e2e.support import kill, print_log
 from tests.e2e.test_remote import (
@@ -207,7 +207,7 @@ class TestTrainedSmolVlm:
     @pytest.fixture(scope="class")
     @staticmethod
     async def servers() -> AsyncIterator[list[VllmServer]]:
-        folder = await prepare(SMOLVLM, default_cache(), lambda _step, _fraction: None)
+        folder = Path(await asyncio.to_thread(snapshot_download, SMOLVLM, allow_patterns=["*.json", "*.safetensors"]))
         arguments = (FLAG, REPORT_HITS, f"--served-model-name={SMOLVLM}", "--max-model-len=4096")
         async with vllm_servers(VLLM_032_V1, folder, 2, *arguments, sink=print_log) as servers:
             yield servers

@@ -45,8 +45,9 @@ class RequestContent:
         self._images = images
 
     @property
-    def headers(self) -> dict[str, str]:
-        return {"Content-Type": "application/json", "Content-Length": str(sum(map(len, self._pieces())))}
+    def size(self) -> int:
+        """The length in bytes."""
+        return sum(map(len, self._pieces()))
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         for piece in self._pieces():

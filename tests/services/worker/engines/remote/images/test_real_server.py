@@ -18,7 +18,7 @@ from PIL.ExifTags import Base
 from segue.continuation.tenancy import owner
 from segue.image_rules import ImageRule, TextOnly
 from segue.images import Image
-from segue.protocol.messages import FinishReason, Sampling
+from segue.protocol.messages import FinishReason, Sampling, TokenLogprobs
 from segue_worker.engines.base import JobEnded, TokensGenerated
 from segue_worker.engines.remote.factory import load_remote_engine
 from segue_worker.engines.remote.images import generate_api
@@ -140,13 +140,14 @@ class TestOneServer:
             assert setup.file_counts == [1, 1]
 
     async def test_the_alternatives_are_the_most_likely_tokens_even_if_another_is_drawn(self, setup: Setup) -> None:
-        async def logprobs(**sampling: object):
-            run = await setup.driver.generate(setup.screenshots(range(32, 33)), 1, sampling=Sampling(**sampling))
-            return run.tokens[0], run.events_of(TokensGenerated)[0].logprobs[0]
+        async def logprobs(**fields: object) -> TokenLogprobs:
+            run = await setup.driver.generate(setup.screenshots(range(32, 33)), 1, **fields)
+            return run.events_of(TokensGenerated)[0].logprobs[0]
 
-        _, greedy = await logprobs(logprobs=21)
-        token, sampled = await logprobs(logprobs=3, temperature=2.0, seed=1)
-        assert token not in greedy.top_ids[:3] and sampled.logprob < greedy.top_logprobs[2]
+        greedy = await logprobs(sampling=Sampling(logprobs=21))
+        # `min_tokens` forbids the stop tokens, which are the three most likely here.
+        sampled = await logprobs(sampling=Sampling(logprobs=3, min_tokens=1), stop_token_ids=greedy.top_ids[:3])
+        assert sampled.logprob == pytest.approx(greedy.top_logprobs[3], abs=1e-3)
         assert sampled.top_ids == greedy.top_ids[:2]
         assert sampled.top_logprobs == pytest.approx(greedy.top_logprobs[:2], abs=1e-3)
 

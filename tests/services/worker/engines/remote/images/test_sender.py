@@ -16,6 +16,7 @@ from segue.s3.errors import StoreDeniedError
 from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import JobEnded, JobStarted
 from segue_worker.engines.images import fetcher
+from segue_worker.engines.remote import client
 from segue_worker.engines.remote.images.generate_api import ImagePart
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.images.bucket import MemoryBucket
@@ -153,7 +154,7 @@ async def test_invalid_prompts_never_reach_the_server(
     assert not server.image_calls
 
 
-@pytest.mark.parametrize(("status", "reason"), [(400, "Failed to load image"), (413, "fewer or smaller images")])
+@pytest.mark.parametrize(("status", "reason"), [(400, "Failed to load image"), (413, "send smaller images")])
 async def test_a_lasting_refusal_is_the_requests_fault(
     driver: Driver, server: ScriptedVisionServer, bucket: MemoryBucket, status: int, reason: str
 ) -> None:
@@ -162,6 +163,28 @@ async def test_a_lasting_refusal_is_the_requests_fault(
     ended = await end_of(driver, screenshots(bucket, 2))
     assert ended.invalid and reason in ended.error
     assert server.take_file_counts() == [1, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("padding", "health", "is_too_large"), [(1 << 20, 200, True), (1 << 20, 502, False), (0, 200, False)]
+)
+async def test_a_large_request_that_a_healthy_server_always_cuts_off_is_too_large(
+    exits,
+    driver: Driver,
+    server: ScriptedVisionServer,
+    bucket: MemoryBucket,
+    monkeypatch: pytest.MonkeyPatch,
+    padding: int,
+    health: int,
+    is_too_large: bool,
+) -> None:
+    monkeypatch.setattr(client, "_RECONNECT_FOR_S", 0.0)
+    monkeypatch.setattr("segue_worker.engines.remote.health._MAX_JOB_DELAY_S", 0.0)
+    server.health = (health, "text")
+    server.faults = [lambda call: call.writer.transport.abort()]
+    digest = bucket.store(picture(*SIZE) + bytes(padding))
+    ended = await end_of(driver, tuple(Image(digest, *SIZE).placeholder_ids(RULE.tokens(*SIZE))))
+    assert ended.invalid == is_too_large and ("too large" if is_too_large else "no answer") in ended.error
 
 
 async def test_a_healthy_servers_internal_error_is_retried_once(
