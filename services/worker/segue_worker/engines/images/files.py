@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import threading
 
 import PIL.Image
 
@@ -11,11 +12,16 @@ from segue.images import FORMATS, Image
 from segue_worker.engines.base import InvalidJobError
 
 _PILLOW_ERRORS = (OSError, SyntaxError, ValueError, PIL.Image.DecompressionBombError)
+_CONVERSION_LOCK = threading.Lock()  # A decoded image can take hundreds of megabytes, however small its file is.
 
 
 def checked_file(file: bytes, image: Image) -> bytes:
     """Return the file for a server that decodes it. Raise `InvalidJobError` if its header is invalid or differs."""
-    _check_header(file, image)
+    if _check_header(file, image).mode == "I;16":  # vLLM would clip the values, and show the model a white image.
+        converted = io.BytesIO()
+        with _CONVERSION_LOCK:
+            decode(file, image).convert("L").save(converted, "PNG")
+        return converted.getvalue()
     try:
         PIL.Image.open(io.BytesIO(file), formats=FORMATS)
     except PIL.UnidentifiedImageError:  # The ingress accepts this file, but vLLM's plain call of Pillow would not.

@@ -46,7 +46,7 @@ from segue_worker.engines.remote.completions import (
     restrict_to_one_token,
     suppress_escapes,
 )
-from segue_worker.engines.remote.images.sender import ImageSender, JobImages
+from segue_worker.engines.remote.images.sender import ImageSender, PromptImages
 from segue_worker.engines.remote.penalties import RepeatFinder, can_carry_penalties, carry_penalties
 from segue_worker.engines.remote.probes import Capabilities, ServedModel
 from segue_worker.engines.vllm_sampling import MAX_BIASED_TOKENS
@@ -155,7 +155,7 @@ class Answer:
         self.stream_interval = stream_interval
         self._on_started: Callable[[], None] | None = None  # Set until the server has accepted a request.
         self._on_tokens: Callable[[CompletionEvent], None] = lambda _: None
-        self._images: JobImages | None = None
+        self._images: PromptImages | None = None
         self._grammar: Grammar | None = None
         self._prompt_logprobs = NO_PROMPT_LOGPROBS
         # This starts as the probes' result, and turns False if the server ignores a grammar for this answer.

@@ -59,6 +59,14 @@ _MAX_STOP_TOKENS = MAX_STOP_TOKENS - _MAX_SERVER_EOS_TOKENS
 _FINISH_REASONS = {None: FinishReason.UNSPECIFIED, "stop": FinishReason.STOP, "length": FinishReason.LENGTH}
 
 
+class TooLargeError(InvalidJobError):
+    """The request exceeds a limit of the server, or of a proxy, on its bytes or on the pixels of its files."""
+
+
+class ImageCacheMissError(InvalidJobError):
+    """The request leaves out the file of an image that the server has not cached."""
+
+
 class QueueFullError(Exception):
     """The server has no room for the request now. This is not a `ServerError`, because the server works."""
 

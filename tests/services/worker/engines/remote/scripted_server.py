@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import ssl
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -84,6 +85,7 @@ class ScriptedServer:
     draws_by_position: bool = True
     takes_logit_bias: bool = True
     adapters: dict[str, str] = field(default_factory=dict)  # Their paths by name.
+    max_body_bytes: float = math.inf  # It resets the connection of a larger request.
     ranks: int = 1
     max_context: int = 200_000
     version: str = "0.36.0"
@@ -110,7 +112,11 @@ class ScriptedServer:
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
             headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
-            call = Call(json.loads(await reader.readexactly(int(headers.get("content-length", 0))) or "{}"), writer)
+            body_bytes = int(headers.get("content-length", 0))
+            if body_bytes > self.max_body_bytes:
+                writer.transport.abort()
+                raise ConnectionAbortedError
+            call = Call(json.loads(await reader.readexactly(body_bytes) or "{}"), writer)
             if not self.silent:
                 self._route(first.split()[1], headers, call)
             with suppress(ConnectionError):

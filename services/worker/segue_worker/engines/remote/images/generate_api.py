@@ -38,9 +38,13 @@ class RequestContent:
     Args:
         body: The body of a completion, whose prompt has a marker for each image.
         images: The images. They are read anew for each transmission, so the caller can free them by emptying the list.
+
+    Attributes:
+        is_partly_sent: Whether the latest transmission has begun, but has not reached the end.
     """
 
     def __init__(self, body: Json, images: Sequence[ImagePart]) -> None:
+        self.is_partly_sent = False
         self._fields = json.dumps(_translate_fields(body), separators=(",", ":")).encode()
         self._images = images
 
@@ -50,8 +54,10 @@ class RequestContent:
         return sum(map(len, self._pieces()))
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
+        self.is_partly_sent = True
         for piece in self._pieces():
             yield piece
+        self.is_partly_sent = False
 
     def _pieces(self) -> Iterator[bytes]:
         yield self._fields.removesuffix(b"}") + b',"content_parts":['

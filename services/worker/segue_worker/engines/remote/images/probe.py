@@ -33,7 +33,14 @@ from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.images.tokens import CHECKED_SIZES, ImageTokens, TextOnlyError, with_overrides
 from segue_worker.engines.remote.client import Client
-from segue_worker.engines.remote.completions import EngineError, Json, PathRefusedError, ServerError, request_body
+from segue_worker.engines.remote.completions import (
+    EngineError,
+    ImageCacheMissError,
+    Json,
+    PathRefusedError,
+    ServerError,
+    request_body,
+)
 from segue_worker.engines.remote.images.generate_api import FLAG, PATH, ImagePart
 from segue_worker.engines.remote.probes import ServedModel
 
@@ -43,7 +50,6 @@ DISAGREEMENT_REMEDY = "set the worker's mm_processor_kwargs to the server's --mm
 
 _ATTEMPTS = 3
 _RETRY_S = 2.0
-_CACHE_MISS = "Cache miss for image"  # From vLLM's refusal of an unknown uuid without a file.
 _TOKENS_BESIDE_IMAGE = 3  # A test prompt has a token on either side of its image, and generates one.
 
 
@@ -180,13 +186,13 @@ class ImageProber:
         try:
             await self._request(file=None)
         except (InvalidJobError, EngineError) as error:
-            return _CACHE_MISS in str(error)
+            return isinstance(error, ImageCacheMissError)
         return False
 
     async def _takes_logit_bias(self, file: bytes) -> bool:
         try:
             await self._request(file, logit_bias={self._text_token: 1.0})
-        except InvalidJobError:
+        except (InvalidJobError, EngineError):
             return False
         return True
 

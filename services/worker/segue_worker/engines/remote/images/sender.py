@@ -1,13 +1,15 @@
 """Send a job's requests with its images, and leave out the files that the server already has.
 
 An agent repeats all its screenshots in each step. Decoding them again would cost the server more than the rest of the
-step, so the worker remembers the uuids that it has sent. The server reports no evictions, and refuses a request that
-leaves out a file which it lacks. A request is therefore repeated with all its files, at most once for each of these:
+step, so the worker remembers the uuids that it has sent. The server reports no evictions, so that is only a guess. Three
+failures before the first token are therefore mended, each at most once in a row:
 
-    before the first token, the server    the likely cause
-    refuses a request that omits files    It has evicted an image, or has restarted.
-    reports an internal error, but is     It has dropped an earlier request with that image on the way to its engine.
-    still healthy                         Its front end took the image for cached there, and now knows better.
+    the server                     why                                           the worker
+    lacks an omitted image         It has evicted the image.                     sends all files
+    reports an internal error,     It refused an earlier request too late, and   sends all files
+    but is healthy                 took its image for cached in the engine.
+    finds the request too large    A long conversation has come to a server      sends each file in a request of its
+                                   or a worker that has seen none of it.         own, and then the prompt without any
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.images.fetcher import ImageFetcher
 from segue_worker.engines.images.files import checked_file
 from segue_worker.engines.remote.client import Client
-from segue_worker.engines.remote.completions import AbortedError, EngineError, Json
+from segue_worker.engines.remote.completions import AbortedError, EngineError, ImageCacheMissError, Json, TooLargeError
 from segue_worker.engines.remote.images.generate_api import ImagePart
 from segue_worker.engines.remote.images.probe import DISAGREEMENT_REMEDY, ImageSupport
 
@@ -53,7 +55,7 @@ class ImageSender:
         self.sent: LRUCache[str, None] = LRUCache(_MAX_SENT_UUIDS)
         self._has_warned = False
 
-    def images_of(self, job: GenerationRequest) -> JobImages | None:
+    def images_of(self, job: GenerationRequest) -> PromptImages | None:
         """Return a job's images, or None if it has none.
 
         Raises:
@@ -75,7 +77,7 @@ class ImageSender:
             raise InvalidJobError("this model's vLLM server cannot score a prompt with images; leave its logprobs out")
         if job.sampling.logit_bias and not self.support.takes_logit_bias:
             raise InvalidJobError("this model's vLLM server cannot combine logit_bias with images; leave it out")
-        return JobImages(self, job.tenant_salt, spans)
+        return PromptImages(self, job.tenant_salt, spans)
 
     def check_prompt_length(self, actual: int, expected: int) -> None:
         """Warn once if the server has given a prompt another length. The probes cannot cover every size of image."""
@@ -88,7 +90,7 @@ class ImageSender:
             )
 
 
-class JobImages:
+class PromptImages:
     """The images of one job.
 
     Attributes:
@@ -122,16 +124,54 @@ class JobImages:
             ImagesLostError, StoreError, TimeoutError: As `ImageFetcher.fetch` does, besides the client's errors.
         """
         sender = self._sender
-        uuids = {span.image: _uuid(span.image, body["cache_salt"]) for span in self._spans}
+        images = [span.image for span in self._spans]
+        try:
+            first_event, events = await self._begin(body, images, rank, on_accepted)
+        except TooLargeError:
+            if not sender.support.caches_images:
+                raise
+            await self._upload_separately(body, images, rank, on_accepted)
+            first_event, events = await self._begin(body, images, rank, on_accepted)
+
+        async with aclosing(events):
+            prompt_ids = first_event.get("prompt_token_ids")
+            if isinstance(prompt_ids, list):
+                sender.check_prompt_length(len(prompt_ids), expected=len(body["prompt"]) + self._expansion)
+            yield first_event
+            async for event in events:
+                yield event
+
+    async def _upload_separately(
+        self, body: Json, images: Sequence[Image], rank: int | None, on_accepted: Callable[[], None]
+    ) -> None:
+        """Make the server cache each image. Its API has no way to do so without also computing the image."""
+        image_alone = body | {"prompt": self._marker_ids, "max_tokens": 1, "min_tokens": 0}
+        image_alone.pop("structured_outputs", None)
+        for image in dict.fromkeys(images):
+            _, events = await self._begin(image_alone, [image], rank, on_accepted)
+            await events.aclose()
+
+    async def _begin(
+        self, body: Json, images: Sequence[Image], rank: int | None, on_accepted: Callable[[], None]
+    ) -> tuple[Json, AsyncGenerator[Json, None]]:
+        """Send a request with an image for each marker. Return its first event, and the rest for the caller to close."""
+        sender = self._sender
+        uuids = {image: _uuid(image, body["cache_salt"]) for image in images}
         omitted = {image for image, uuid in uuids.items() if uuid in sender.sent}
         has_had_internal_error = False
         while True:
+            needed = [image for image in uuids if image not in omitted]
             try:
-                async with self._fetch_parts(uuids, omitted) as parts:
+                async with self._fetch(needed) as files:
+                    parts = [ImagePart(uuids[image], files.get(image)) for image in images]
                     events = sender.client.complete(body, rank, on_accepted, parts)
-                    first_event = await anext(events, None)
+                    try:
+                        first_event = await anext(events, None)
+                    finally:  # The files must leave the memory when they leave the budget.
+                        parts.clear()
+                        files.clear()
                 break
-            except InvalidJobError:
+            except ImageCacheMissError:
                 if not omitted:
                     raise
             except EngineError:
@@ -140,43 +180,31 @@ class JobImages:
                 has_had_internal_error = True
             omitted = set()
 
-        async with aclosing(events):
-            if first_event is None:
-                raise AbortedError("the server's stream ended without an answer")
-            if sender.support.caches_images:
-                sender.sent.update(dict.fromkeys(uuids.values()))
-            prompt_ids = first_event.get("prompt_token_ids")
-            if isinstance(prompt_ids, list):
-                sender.check_prompt_length(len(prompt_ids), expected=len(body["prompt"]) + self._expansion)
-
-            yield first_event
-            async for event in events:
-                yield event
+        if first_event is None:
+            raise AbortedError("the server's stream ended without an answer")
+        if sender.support.caches_images:
+            sender.sent.update(dict.fromkeys(uuids.values()))
+        return first_event, events
 
     @asynccontextmanager
-    async def _fetch_parts(self, uuids: dict[Image, str], omitted: Collection[Image]) -> AsyncIterator[list[ImagePart]]:
-        """Fetch all files but the `omitted`, and yield the request's images. The list is emptied after the block."""
-        needed = [image for image in uuids if image not in omitted]
+    async def _fetch(self, images: Collection[Image]) -> AsyncIterator[dict[Image, bytes]]:
+        """Yield the images' files in base64. They count against the fetcher's budget until the block ends."""
         files: dict[Image, bytes] = {}
-        parts: list[ImagePart] = []
 
         async def keep(digest: str, file: bytes) -> None:
-            for image in needed:
+            for image in images:
                 if image.digest == digest:
                     files[image] = await asyncio.to_thread(_check_and_encode, file, image)
 
         async with AsyncExitStack() as held:
-            # The files stay in memory only while they count against the fetcher's budget.
-            held.callback(parts.clear)
-            if needed:
-                digests = {image.digest for image in needed}
+            if images:  # Even an empty fetch would wait behind other jobs.
+                digests = {image.digest for image in images}
                 self.is_fetching = True
                 try:
                     await held.enter_async_context(self._sender.fetcher.fetch(self._tenant_salt, digests, keep))
                 finally:
                     self.is_fetching = False
-            parts += (ImagePart(uuids[span.image], files.get(span.image)) for span in self._spans)
-            yield parts
+            yield files
 
 
 def _uuid(image: Image, cache_salt: str) -> str:

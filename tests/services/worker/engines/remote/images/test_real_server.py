@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import os
 import random
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -21,11 +20,12 @@ from segue.images import Image
 from segue.protocol.messages import FinishReason, Sampling, TokenLogprobs
 from segue_worker.engines.base import JobEnded, TokensGenerated
 from segue_worker.engines.remote.factory import load_remote_engine
-from segue_worker.engines.remote.images import generate_api
+from segue_worker.engines.remote.images import generate_api, probe
 from segue_worker.engines.remote.kinds.vllm import Vllm
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.images.bucket import MemoryBucket
+from tests.services.worker.engines.images.test_files import saved
 from tests.services.worker.engines.remote.test_factory import describe
 from tests.services.worker.engines.remote.test_real_server import AT_LIMITS, BEYOND_LIMITS, grammar_arguments
 from tests.services.worker.harness import SALT
@@ -154,11 +154,6 @@ class TestOneServer:
     async def test_every_format_that_the_ingress_accepts_has_its_counted_tokens(
         self, setup: Setup, caplog: pytest.LogCaptureFixture
     ) -> None:
-        def saved(pixels: PIL.Image.Image, file_format: str, **options: object) -> bytes:
-            file = io.BytesIO()
-            pixels.save(file, file_format, **options)
-            return file.getvalue()
-
         pixels = PIL.Image.open(io.BytesIO(picture(*SIZE)))
         turned = PIL.Image.Exif()
         turned[Base.Orientation] = 6
@@ -175,15 +170,24 @@ class TestOneServer:
             await setup.cached_tokens((*setup.span(file), 10))
         assert "mm_processor_kwargs" not in caplog.text
 
+    async def test_16_bits_of_grey_give_the_answer_of_8(self, setup: Setup) -> None:
+        grey = PIL.Image.open(io.BytesIO(picture(*SIZE))).convert("L")
+        logprobs = []
+        for pixels in (grey, grey.convert("I;16").point(lambda value: value * 257)):
+            run = await setup.driver.generate(setup.span(saved(pixels, "PNG")), 1, sampling=Sampling(logprobs=1))
+            logprobs.append(run.events_of(TokensGenerated)[0].logprobs[0].logprob)
+        assert logprobs[1] == pytest.approx(logprobs[0], abs=1e-4)
+
     async def test_damaged_and_oversized_files_are_the_requests_fault(self, setup: Setup) -> None:
         file = picture(*SIZE)
         ended = await setup.run(setup.span(file[: len(file) // 2]))
         assert ended.invalid and "refused the request" in ended.error and setup.file_counts == [1]
 
         if setup.build.rust_front_end:
-            large = setup.span(file + os.urandom(19 << 20))
-            ended = await setup.run(large * 3)
-            assert ended.invalid and "VLLM_HTTP_MAX_REQUEST_BODY_SIZE" in ended.error
+            # In base64, three files of 8 MiB only just exceed its limit of 32 MiB.
+            for padding_bytes in (8 << 20, 9 << 20, 19 << 20):
+                ended = await setup.run(setup.span(file + bytes(padding_bytes)) * 3)
+                assert ended.invalid and "too large" in ended.error, ended
 
     async def test_sampling_parameters_at_and_around_their_limits_leave_the_server_alive(self, setup: Setup) -> None:
         """The generate API validates them with other code than the completions API."""
@@ -214,6 +218,23 @@ async def test_a_server_gets_the_files_again_that_it_has_evicted(tmp_path: Path,
             assert engine.stats().fetched_images == 41
             assert await setup.cached_tokens(first) > 0
             assert engine.stats().fetched_images == 42
+
+
+async def test_a_conversation_with_more_pixels_than_one_request_may_bring_reaches_a_new_server(
+    tmp_path: Path, bucket: MemoryBucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bytes_per_image = 4 * SIZE[0] * SIZE[1]
+    monkeypatch.setenv("VLLM_MAX_MEDIA_REQUEST_DECODE_BYTES", str(2 * bytes_per_image))
+    folder = write_vision_model(tmp_path, "smolvlm")
+    monkeypatch.setattr(probe, "CHECKED_SIZES", (SIZE,))  # The usual test images exceed that limit.
+    async with vllm_servers(VLLM_036, folder, 1, generate_api.FLAG, Vllm.cached_tokens_flag, sink=print) as (server,):
+        settings = WorkerSettings(engine="remote", engine_url=server.url, **PATIENT)
+        async with aclosing(await load_remote_engine(settings)) as engine:
+            setup = Setup(VLLM_036, server, Driver(engine), bucket)
+            await setup.cached_tokens((10, *setup.screenshots(range(5))))
+            assert engine.stats().fetched_images == 2 * 5  # For the refused request, and for those of single images.
+            assert await setup.cached_tokens((10, *setup.screenshots(range(6)))) > 0
+            assert engine.stats().fetched_images == 2 * 5 + 1
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from segue.s3.errors import StoreDeniedError
 from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import JobEnded, JobStarted
 from segue_worker.engines.images import fetcher
-from segue_worker.engines.remote import client
+from segue_worker.engines.remote import client, health
 from segue_worker.engines.remote.images.generate_api import ImagePart
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.images.bucket import MemoryBucket
@@ -154,37 +154,61 @@ async def test_invalid_prompts_never_reach_the_server(
     assert not server.image_calls
 
 
-@pytest.mark.parametrize(("status", "reason"), [(400, "Failed to load image"), (413, "send smaller images")])
-async def test_a_lasting_refusal_is_the_requests_fault(
-    driver: Driver, server: ScriptedVisionServer, bucket: MemoryBucket, status: int, reason: str
+async def test_a_refusal_for_another_reason_sends_no_file_again(
+    driver: Driver, server: ScriptedVisionServer, bucket: MemoryBucket
 ) -> None:
     await assert_answered(driver, screenshots(bucket, 1))
-    server.faults = [partial(refuse, status=status, message="Failed to load image")] * 3
+    server.faults = [partial(refuse, status=400, message="Failed to load image")]
     ended = await end_of(driver, screenshots(bucket, 2))
-    assert ended.invalid and reason in ended.error
-    assert server.take_file_counts() == [1, 1, 2]
+    assert ended.invalid and "Failed to load image" in ended.error
+    assert server.take_file_counts() == [1, 1]
 
 
-@pytest.mark.parametrize(
-    ("padding", "health", "is_too_large"), [(1 << 20, 200, True), (1 << 20, 502, False), (0, 200, False)]
-)
-async def test_a_large_request_that_a_healthy_server_always_cuts_off_is_too_large(
+TOO_LARGE = [
+    partial(refuse, status=400, message="Request decoded media exceeds VLLM_MAX_MEDIA_REQUEST_DECODE_BYTES=1"),
+    partial(refuse, status=413),
+]
+
+
+@pytest.mark.parametrize("too_large", TOO_LARGE)
+async def test_files_that_are_too_large_together_are_sent_separately(
+    driver: Driver, server: ScriptedVisionServer, bucket: MemoryBucket, too_large
+) -> None:
+    server.faults = [too_large]
+    await assert_answered(driver, screenshots(bucket, 3))
+    assert server.take_file_counts() == [3, 1, 1, 1, 0]
+
+    server.cache.clear()
+    server.faults = [server.answer, too_large]
+    await assert_answered(driver, screenshots(bucket, 3))
+    assert server.take_file_counts() == [0, 3, 0, 1, 0, 1, 0, 1, 0]
+
+    server.faults = [too_large] * 2
+    ended = await end_of(driver, span(bucket, 9))
+    assert ended.invalid and server.take_file_counts() == [1, 1]
+
+
+@pytest.mark.parametrize("fault", ["limit", "limit and bad health", "reset after the body"])
+async def test_a_request_is_too_large_only_if_a_healthy_server_cuts_its_body_off(
     exits,
     driver: Driver,
     server: ScriptedVisionServer,
     bucket: MemoryBucket,
     monkeypatch: pytest.MonkeyPatch,
-    padding: int,
-    health: int,
-    is_too_large: bool,
+    fault: str,
 ) -> None:
     monkeypatch.setattr(client, "_RECONNECT_FOR_S", 0.0)
-    monkeypatch.setattr("segue_worker.engines.remote.health._MAX_JOB_DELAY_S", 0.0)
-    server.health = (health, "text")
-    server.faults = [lambda call: call.writer.transport.abort()]
-    digest = bucket.store(picture(*SIZE) + bytes(padding))
+    monkeypatch.setattr(health, "_MAX_JOB_DELAY_S", 0.0)
+    if fault == "reset after the body":
+        server.faults = [lambda call: call.writer.transport.abort()] * 2
+    else:
+        server.max_body_bytes = 1 << 20
+    if fault == "limit and bad health":
+        server.health = (502, "Bad Gateway")
+    digest = bucket.store(picture(*SIZE) + bytes(19 << 20))  # The socket's buffers cannot take this much.
     ended = await end_of(driver, tuple(Image(digest, *SIZE).placeholder_ids(RULE.tokens(*SIZE))))
-    assert ended.invalid == is_too_large and ("too large" if is_too_large else "no answer") in ended.error
+    assert ended.invalid == (fault == "limit")
+    assert ("too large" if ended.invalid else "no answer") in ended.error
 
 
 async def test_a_healthy_servers_internal_error_is_retried_once(
