@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 
 import pytest
@@ -377,6 +378,15 @@ def test_documented_values_render_valid_settings(page: str) -> None:
     for example in examples:
         for pod in rendered(example, "production").servers:
             pod.settings()
+
+
+def test_a_remote_worker_can_read_images_and_repeats_its_servers_processor_kwargs() -> None:
+    (example,) = yaml_examples("docs/api/images.md")
+    rendering = rendered(example, "production")
+    worker = rendering.pod("qwen").settings()
+    catalog = rendering.pod("catalog").settings()
+    assert worker.engine == "remote" and json.loads(worker.mm_processor_kwargs) == {"max_pixels": 1 << 21}
+    assert (worker.s3_endpoint, worker.s3_bucket) == (catalog.s3_endpoint, catalog.s3_bucket)
 
 
 def test_the_k3s_guides_values_do_what_its_text_says() -> None:

@@ -17,7 +17,7 @@ exactly the pods that it affects, and a rollback restores it. Takes a map:
 {{- range $layer := list $settings .wiring.settings .root.Values.settings .values.settings }}
 {{- range $name, $value := $layer }}
 {{- /* Any other map is a reference, such as one to a Secret. */}}
-{{- if eq $name "default_chat_template_kwargs" "override_generation_config" }}{{ $value = include "segue.text" $value }}{{ end }}
+{{- if eq $name "default_chat_template_kwargs" "override_generation_config" "mm_processor_kwargs" }}{{ $value = include "segue.text" $value }}{{ end }}
 {{- $_ := set $env (printf "SEGUE_%s_%s" $.service $name | upper) $value }}
 {{- end }}
 {{- end }}

@@ -1,13 +1,13 @@
 """Send a job's requests with its images, and leave out the files that the server already has.
 
 An agent repeats all its screenshots in each step. Decoding them again would cost the server more than the rest of the
-step, so the worker remembers the uuids that it has sent. The server reports no evictions, so that is only a guess. Three
-failures before the first token are therefore mended, each at most once in a row:
+step, so the worker remembers the uuids that it has sent. The server reports no evictions, so that is only a guess.
+Three failures before the first token are therefore mended, each at most once in a row:
 
     the server                     why                                           the worker
     lacks an omitted image         It has evicted the image.                     sends all files
-    reports an internal error,     It refused an earlier request too late, and   sends all files
-    but is healthy                 took its image for cached in the engine.
+    reports an internal error,     Its front end has cached the image of a       sends all files
+    but is healthy                 refused request, but its engine has not.
     finds the request too large    A long conversation has come to a server      sends each file in a request of its
                                    or a worker that has seen none of it.         own, and then the prompt without any
 """
@@ -154,7 +154,7 @@ class PromptImages:
     async def _begin(
         self, body: Json, images: Sequence[Image], rank: int | None, on_accepted: Callable[[], None]
     ) -> tuple[Json, AsyncGenerator[Json, None]]:
-        """Send a request with an image for each marker. Return its first event, and the rest for the caller to close."""
+        """Send a request with an image per marker. Return its first event, and the rest, which must be closed."""
         sender = self._sender
         uuids = {image: _uuid(image, body["cache_salt"]) for image in images}
         omitted = {image for image, uuid in uuids.items() if uuid in sender.sent}
