@@ -55,6 +55,11 @@ def default_host_memory_bytes() -> int:
     return machine.physical_memory() // _MACHINE_MEMORY_DIVISOR if free is None else free // 2
 
 
+def _json_text(value: object) -> str:
+    """A config file may give a table instead of JSON text."""
+    return value if isinstance(value, str) else json.dumps(value, default=str)
+
+
 class WorkerSettings(ServiceSettings):
     """A Segue worker runs one model on one device and saves its KV cache for reuse."""
 
@@ -338,8 +343,7 @@ class WorkerSettings(ServiceSettings):
     @field_validator("default_chat_template_kwargs", mode="before", json_schema_input_type=str | dict[str, Any])
     @classmethod
     def _check_template_kwargs(cls, value: object) -> str:
-        """A config file may give a table instead of JSON text."""
-        text = value if isinstance(value, str) else json.dumps(value, default=str)
+        text = _json_text(value)
         if text:
             check_defaults(text)  # Raises ValueError unless it is a JSON object of valid template variables.
         return text
@@ -347,8 +351,7 @@ class WorkerSettings(ServiceSettings):
     @field_validator("override_generation_config", mode="before", json_schema_input_type=str | dict[str, Any])
     @classmethod
     def _check_generation_config(cls, value: object) -> str:
-        """A config file may give a table instead of JSON text."""
-        text = value if isinstance(value, str) else json.dumps(value, default=str)
+        text = _json_text(value)
         if text:
             check_overrides(text)
         return text
@@ -356,8 +359,7 @@ class WorkerSettings(ServiceSettings):
     @field_validator("mm_processor_kwargs", mode="before", json_schema_input_type=str | dict[str, Any])
     @classmethod
     def _check_processor_kwargs(cls, value: object) -> str:
-        """A config file may give a table instead of JSON text."""
-        text = value if isinstance(value, str) else json.dumps(value, default=str)
+        text = _json_text(value)
         if text and not isinstance(json.loads(text), dict):
             raise ValueError('expected a JSON object, such as {"max_pixels": 2097152}')
         return text
