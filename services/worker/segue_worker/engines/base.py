@@ -118,7 +118,7 @@ NAN_ERROR = "the model's output contains NaN; retry, and if this recurs, check t
 
 # --- Description and statistics ---
 
-_NO_IMAGES = TextOnly("only the vllm and remote engines take images")
+_NO_IMAGES = TextOnly("only workers with --engine vllm or remote take images")
 
 
 @dataclass(frozen=True, slots=True)
