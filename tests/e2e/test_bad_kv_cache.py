@@ -80,9 +80,11 @@ class Site:
         await self.deployment.admin.wait_for_worker(name)
 
     async def wait_until_admitted(self, requests: int) -> None:
+        """Count only the clients' requests. An idle worker may also run a test prompt, which a closed gate holds."""
         async for _ in poll(f"the workers have admitted {requests} requests"):
             statuses = [await describe(worker.target) for worker in self.deployment.cluster.workers.values()]
-            if sum(len(status.assignments) for status in statuses) == requests:
+            request_ids = [assignment.request_id for status in statuses for assignment in status.assignments]
+            if sum(request_id.startswith("req-") for request_id in request_ids) == requests:
                 return
 
     async def failed_attempts(self) -> float:
