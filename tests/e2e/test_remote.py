@@ -89,6 +89,13 @@ def kill_busy_server(deployment: Deployment, servers: Sequence[VllmServer]) -> S
     return kill_once
 
 
+async def restart_ended(servers: list[VllmServer]) -> None:
+    """Replace each server that has ended with a new, ready one."""
+    for index, server in enumerate(servers):
+        if server.child.state is State.ENDED:
+            servers[index] = await server.start_again()
+
+
 async def count_requests(servers: Sequence[VllmServer]) -> int:
     return sum([await server.requests() for server in servers])
 
@@ -237,9 +244,7 @@ class TestTwoServers:
     @staticmethod
     async def cluster(shared: Deployment, servers: list[VllmServer]) -> Deployment:
         """The shared cluster, after whatever an earlier test killed has returned."""
-        for index, server in enumerate(servers):
-            if server.child.state is State.ENDED:
-                servers[index] = await server.start_again()
+        await restart_ended(servers)
         await shared.wait_until_healthy()
         return shared
 

@@ -11,7 +11,6 @@ import openai
 import pytest
 from huggingface_hub import snapshot_download
 
-from segue_cli.embedded.children import State
 from segue_worker.engines.remote.images.generate_api import FLAG
 from tests.e2e.support import kill, print_log
 from tests.e2e.test_remote import (
@@ -25,6 +24,7 @@ from tests.e2e.test_remote import (
     drain_first_worker,
     held_answers,
     only_first_worker,
+    restart_ended,
 )
 from tests.e2e.test_vllm_images import (
     LARGE,
@@ -106,9 +106,7 @@ class TestToyModels:
     @staticmethod
     async def site(shared: Site, servers: list[VllmServer]) -> Site:
         """The shared cluster, after whatever an earlier test killed has returned."""
-        for index, server in enumerate(servers):
-            if server.child.state is State.ENDED:
-                servers[index] = await server.start_again()
+        await restart_ended(servers)
         await shared.deployment.wait_until_healthy()
         return shared
 
