@@ -401,11 +401,14 @@ class RemoteEngine:
         try:
             return await self._generate(job, rank, answer)
         except asyncio.CancelledError:
-            # Routers move requests away from a silent server before its worker exits. If that silence may be a crash,
-            # a job without a token must last until the crash report, which would otherwise not name its prompt.
-            if not job.output and not self._client.kind.reports_crashes:
-                await self._health.wait_while_silent()
+            # Routers move requests away from a silent server before its worker exits.
+            await self._wait_for_crash_report(job)
             raise
+
+    async def _wait_for_crash_report(self, job: Job) -> None:
+        """Keep a job without a token running while a silence may be a crash, so that the report names its prompt."""
+        if not job.output and not self._client.kind.reports_crashes:
+            await self._health.wait_while_silent()
 
     async def _generate(self, job: Job, rank: Rank, answer: Answer) -> JobEnded:
         if job.fingerprint in self._model_list.missing:  # Its name may now stand for other weights.
@@ -423,6 +426,7 @@ class RemoteEngine:
             return JobEnded(job.assignment, error=str(error), full=True)
         except ServerError as error:
             await self._health.check_after(error)
+            await self._wait_for_crash_report(job)
             return JobEnded.from_error(job.assignment, error)
 
         cached_tokens = job.expected_cached_tokens if answer.cached_tokens is None else answer.cached_tokens

@@ -61,6 +61,22 @@ async def test_a_prompt_that_routers_moved_away_during_the_silence_is_still_name
     assert run.events[-1] == JobEnded(run.assignment, cancelled=True)
 
 
+async def test_a_prompt_whose_stream_broke_is_still_named_after_a_long_check(
+    driver: Driver, server: ScriptedSglang, exits, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(health, "_MAX_JOB_DELAY_S", 0.0)
+    run, call = await start(driver, server)
+    server.health = (502, "Bad Gateway")
+    await until(lambda: server.readiness_failures)
+    call.writer.close()
+    await until(lambda: exits)
+    assert driver.failure == EngineFailed(may_be_kill=True)
+    assert driver.running_at_failure == [run.assignment]
+
+    await driver.engine.aclose()
+    assert run.events_of(JobEnded)
+
+
 async def test_a_cancelled_job_ends_when_the_silence_does(driver: Driver, server: ScriptedSglang) -> None:
     run, call = await start(driver, server)
     server.health = (502, "Bad Gateway")
