@@ -402,13 +402,13 @@ class RemoteEngine:
             return await self._generate(job, rank, answer)
         except asyncio.CancelledError:
             # Routers move requests away from a silent server before its worker exits.
-            await self._wait_for_crash_report(job)
+            if self._must_outlast_silence(job):
+                await self._health.wait_while_silent()
             raise
 
-    async def _wait_for_crash_report(self, job: Job) -> None:
-        """Keep a job without a token running while a silence may be a crash, so that the report names its prompt."""
-        if not job.output and not self._client.kind.reports_crashes:
-            await self._health.wait_while_silent()
+    def _must_outlast_silence(self, job: Job) -> bool:
+        """Return whether a silence may be a crash, whose report names this job's prompt only if the job still runs."""
+        return not job.output and not self._client.kind.reports_crashes
 
     async def _generate(self, job: Job, rank: Rank, answer: Answer) -> JobEnded:
         if job.fingerprint in self._model_list.missing:  # Its name may now stand for other weights.
@@ -425,8 +425,7 @@ class RemoteEngine:
         except QueueFullError as error:
             return JobEnded(job.assignment, error=str(error), full=True)
         except ServerError as error:
-            await self._health.check_after(error)
-            await self._wait_for_crash_report(job)
+            await self._health.check_after(error, outlast_silence=self._must_outlast_silence(job))
             return JobEnded.from_error(job.assignment, error)
 
         cached_tokens = job.expected_cached_tokens if answer.cached_tokens is None else answer.cached_tokens

@@ -83,17 +83,24 @@ class HealthMonitor:
         if not self._is_not_ready:
             self._last_tokens_at = time.monotonic()
 
-    async def check_after(self, error: ServerError) -> None:
+    async def check_after(self, error: ServerError, *, outlast_silence: bool) -> None:
         """Check the server because a job has failed. Hundreds of streams fail at once, and they share one check.
 
-        Unless the check passes, this takes `_MAX_JOB_DELAY_S`. The job is thus still running if a crash report follows,
-        and a short outage does not use up its request's attempts.
+        Unless the check passes, this takes `_MAX_JOB_DELAY_S`. The job is thus still running if a crash report follows
+        soon, and a short outage does not use up its request's attempts.
+
+        Args:
+            error: The job's failure.
+            outlast_silence: After that delay, also wait until a check passes or a token arrives. If the server is
+                down, only a cancellation ends this wait.
         """
         if isinstance(error, AbortedError):
             self._last_abort_at = time.monotonic()
         self._job_errors.add(type(error))
         self._check_wanted.set()
         await wait_until_set(self._next_check_passed, _MAX_JOB_DELAY_S)
+        while outlast_silence and self.silence_ms >= 1e3 * _INTERVAL_S:  # noqa: ASYNC110 (tokens set no event)
+            await asyncio.sleep(_RETRY_S)
 
     async def wait_while_silent(self) -> None:
         """Return once no check is pending or failing. If the server is down, that is only after `aclose`."""

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from segue_worker.engines.base import EngineFailed, JobEnded, JobStarted
 from segue_worker.engines.remote import health
-from tests.services.worker.engines.driver import Driver, prompt
+from segue_worker.engines.remote.client import Connection
+from segue_worker.engines.remote.kinds.base import ServerKind
+from tests.services.worker.engines.driver import Driver, Run, prompt
 from tests.services.worker.engines.remote.jobs import ending, start
 from tests.services.worker.engines.remote.scripted_sglang import NOT_READY, ScriptedSglang
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT_S, until
 
 pytestmark = pytest.mark.usefixtures("exits")
 
@@ -61,22 +65,6 @@ async def test_a_prompt_that_routers_moved_away_during_the_silence_is_still_name
     assert run.events[-1] == JobEnded(run.assignment, cancelled=True)
 
 
-async def test_a_prompt_whose_stream_broke_is_still_named_after_a_long_check(
-    driver: Driver, server: ScriptedSglang, exits, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(health, "_MAX_JOB_DELAY_S", 0.0)
-    run, call = await start(driver, server)
-    server.health = (502, "Bad Gateway")
-    await until(lambda: server.readiness_failures)
-    call.writer.close()
-    await until(lambda: exits)
-    assert driver.failure == EngineFailed(may_be_kill=True)
-    assert driver.running_at_failure == [run.assignment]
-
-    await driver.engine.aclose()
-    assert run.events_of(JobEnded)
-
-
 async def test_a_cancelled_job_ends_when_the_silence_does(driver: Driver, server: ScriptedSglang) -> None:
     run, call = await start(driver, server)
     server.health = (502, "Bad Gateway")
@@ -94,3 +82,57 @@ async def test_a_kill_after_sigterm_names_no_prompt(driver: Driver, server: Scri
     server.kill()
     await until(lambda: exits)
     assert driver.failure is None
+
+
+class TestAStreamThatBreaksWhileTheCheckHangs:
+    @pytest.fixture
+    def check_may_end(self, monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+        may_end = asyncio.Event()
+        check_health = health.check_health
+
+        async def hanging_check(connection: Connection, kind: ServerKind) -> None:
+            await may_end.wait()
+            await check_health(connection, kind)
+
+        monkeypatch.setattr(health, "check_health", hanging_check)
+        monkeypatch.setattr(health, "_MAX_JOB_DELAY_S", 0.0)
+        return may_end
+
+    @pytest.fixture
+    async def run(self, driver: Driver, server: ScriptedSglang, check_may_end: asyncio.Event) -> Run:
+        run, call = await start(driver, server)
+        await until(lambda: driver.engine.stats().silence_ms > 600)
+        call.writer.close()
+        await until(lambda: driver.engine.stats().silence_ms > 900)
+        assert not run.events_of(JobEnded)
+        return run
+
+    async def test_is_named_if_the_server_is_down(
+        self, driver: Driver, server: ScriptedSglang, run: Run, check_may_end: asyncio.Event, exits
+    ) -> None:
+        server.kill()
+        check_may_end.set()
+        await until(lambda: exits)
+        assert driver.failure == EngineFailed(may_be_kill=True)
+        assert driver.running_at_failure == [run.assignment]
+
+        await driver.engine.aclose()
+        assert run.events_of(JobEnded)
+
+    async def test_fails_once_the_check_passes(
+        self, driver: Driver, run: Run, check_may_end: asyncio.Event, exits
+    ) -> None:
+        check_may_end.set()
+        assert "connection to the server failed" in (await ending(driver, run)).error
+        assert not exits
+
+    async def test_fails_once_another_stream_gets_tokens(
+        self, driver: Driver, server: ScriptedSglang, run: Run, exits
+    ) -> None:
+        _, other_call = await start(driver, server, max_new_tokens=2_000)
+        async with asyncio.timeout(TIMEOUT_S):
+            while not run.events_of(JobEnded):
+                other_call.tokens(7)
+                await asyncio.sleep(0.05)
+        assert "connection to the server failed" in (await ending(driver, run)).error
+        assert not exits
