@@ -29,7 +29,7 @@ def is_detected(mutant: str, seed: int) -> bool:
 
 def test_every_mutant_is_detected(soak: bool) -> None:
     survivors = set(MUTANTS if soak else DEFAULT_MUTANTS) - set(EQUIVALENT)
-    for seed in range(2_000):
+    for seed in range(20_000 if soak else 2_000):
         survivors -= {mutant for mutant in survivors & mutants_reached_by(seed) if is_detected(mutant, seed)}
         if not survivors:
             break
