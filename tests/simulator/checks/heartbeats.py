@@ -1,6 +1,6 @@
 """Checks that a router's worker tracker accepts exactly the heartbeats that are newer than all earlier ones.
 
-`nodes.router.RouterNode` reports each tunnel that it opens, and each heartbeat with the tracker's effects.
+`nodes.router.RouterNode` reports each tunnel that it opens, each crash, and each heartbeat with the tracker's effects.
 """
 
 from __future__ import annotations
@@ -19,6 +19,10 @@ class HeartbeatChecker:
     def tunnel_opened(self, worker: str, epoch: int) -> None:
         """Record that the router dialled this epoch, which makes heartbeats of earlier epochs stale."""
         self._newest[worker] = max((epoch, 0), self._newest.get(worker, (0, 0)))
+
+    def crash_reported(self, worker: str, epoch: int) -> None:
+        """Record a crash report, which also makes stale the heartbeats that it has overtaken on another tunnel."""
+        self._newest[worker] = max((epoch + 1, 0), self._newest[worker])
 
     def check(self, worker: str, heartbeat: Heartbeat, effects: list[DiscoveryEffect]) -> None:
         """Check the tracker's `effects` for a heartbeat that arrived on a tunnel to `worker`."""

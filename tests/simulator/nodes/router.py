@@ -179,6 +179,7 @@ class RouterNode(SimulatedProcess):
                 self._heartbeat_checker.check(worker, message, effects)
                 self.apply_discovery(effects)
             case CrashReport():
+                self._heartbeat_checker.crash_reported(worker, message.epoch)
                 self.apply_discovery(self.tracker.crash_reported(tunnel.id, message))
             case _:
                 self.env.coverage.add("wire", "unexpected-type")
