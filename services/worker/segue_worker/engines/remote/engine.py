@@ -407,7 +407,7 @@ class RemoteEngine:
             raise
 
     def _must_outlast_silence(self, job: Job) -> bool:
-        """Return whether a silence may be a crash, whose report names this job's prompt only if the job still runs."""
+        """Return whether the job must keep running while the server is silent, so that a crash report can name it."""
         return not job.output and not self._client.kind.reports_crashes
 
     async def _generate(self, job: Job, rank: Rank, answer: Answer) -> JobEnded:

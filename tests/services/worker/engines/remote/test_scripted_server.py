@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from tests.services.worker.engines.remote.scripted_server import ScriptedServer
+from tests.support.polling import TIMEOUT_S
 
 
 @pytest.mark.parametrize("loop_iterations", range(8))
@@ -23,7 +24,7 @@ async def test_a_kill_ends_a_connection_at_any_point_of_its_acceptance(
             await asyncio.sleep(0)
         server.kill()
         with suppress(ConnectionResetError):
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(TIMEOUT_S):
                 assert await asyncio.get_running_loop().sock_recv(connection, 1) == b""
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(address)
