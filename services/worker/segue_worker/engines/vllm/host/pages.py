@@ -243,7 +243,7 @@ class PageCache:
             if isinstance(command, Load):
                 outcome = self._begin_load(command, count_unreserved_blocks())
             else:
-                outcome = self._begin_capture(command, count_unreserved_blocks())
+                outcome = self._begin_capture(command, count_unreserved_blocks)
             if outcome is None:  # The command must wait for blocks.
                 return
             self._waiting_copies.popleft()
@@ -290,7 +290,7 @@ class PageCache:
         blocks = dict(zip(names, self._pool.allocate(len(names)), strict=True))
         return self._begin(_StartedCopy(command, tuple(command.pages), blocks))
 
-    def _begin_capture(self, command: Capture, unreserved_blocks: int) -> Copy | Copied | None:
+    def _begin_capture(self, command: Capture, count_unreserved_blocks: Callable[[], int]) -> Copy | Copied | None:
         """Return a `Copy` if the capture begins, an empty `Copied` if its pages are gone, or None if it must wait."""
         complete_groups = []
         blocks: dict[BlockName, int] = {}
@@ -302,9 +302,12 @@ class PageCache:
         if not complete_groups:
             return Copied(command.id, groups=())
 
-        # Pinning a block that a job is using takes nothing from the pool.
-        if self._started_copies and self._pool.count_unused(blocks.values()) > max(0, unreserved_blocks):
-            return None
+        if self._started_copies:
+            # Pinning a block that a job is using takes nothing from the pool. That is the usual case, and needs no
+            # count of the unreserved blocks, which visits every running job.
+            taken_from_pool = self._pool.count_unused(blocks.values())
+            if taken_from_pool and taken_from_pool > count_unreserved_blocks():
+                return None
         self._pool.pin(list(blocks.values()))
         return self._begin(_StartedCopy(command, tuple(complete_groups), blocks))
 

@@ -100,6 +100,15 @@ def test_only_one_capture_at_a_time_takes_blocks_that_running_jobs_need() -> Non
     assert begin(cache, pool) == [Copy]
 
 
+def test_a_capture_of_blocks_in_use_does_not_count_the_running_jobs() -> None:
+    cache, _ = with_loaded_pages(2)
+    cache.queue_copy(capture(0))
+    cache.queue_copy(capture(1))
+    count_unreserved_blocks = Mock(return_value=100)
+    assert [type(begun) for begun in cache.begin_copies(count_unreserved_blocks)] == [Copy, Copy]
+    count_unreserved_blocks.assert_not_called()
+
+
 def test_pins_are_compared_with_the_reusable_prefix_only_after_a_restore_or_a_gap() -> None:
     cache, pool = with_loaded_pages(3)
     cache.pin(Pin(2, {"full": [b"\0", b"\1", b"\2"]}))
