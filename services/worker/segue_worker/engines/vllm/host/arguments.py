@@ -62,6 +62,7 @@ _LOCAL_EXECUTORS = ("uni", "mp")
 # positions that the model has yet to compute, and then overwrites. `suffix` would draft from other tenants' answers.
 _SPECULATION_METHODS = ("ngram", "ngram_gpu", "mtp", "eagle", "eagle3", "dflash", "dspark", "draft_model")
 _EXACT_VERIFICATIONS = ("standard", "block")  # The others accept tokens that the model would not have chosen.
+_PREFILL_ONLY_OPTIONS = ("prefill_skip_draft_verification", "prefill_context_kv_only")
 
 
 def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any], spellings: Mapping[str, str]) -> None:
@@ -98,12 +99,16 @@ def model_overrides(given: Mapping[str, Any]) -> dict[str, Any]:
     return overrides
 
 
-def check_speculation(method: str | None, verification: str) -> None:
-    """Raise `HostStartError` unless Segue supports vLLM's resolved `method` and `rejection_sample_method`."""
-    for field, value, supported in (
-        ("method", method, _SPECULATION_METHODS),
-        ("rejection_sample_method", verification, _EXACT_VERIFICATIONS),
-    ):
+def check_speculation(options: Mapping[str, Any]) -> None:
+    """Raise `HostStartError` unless Segue supports these fields of vLLM's resolved `SpeculativeConfig`."""
+    for field in _PREFILL_ONLY_OPTIONS:
+        if options.get(field):
+            raise HostStartError(
+                f"remove {field} from --speculative-config: it is for a server that only prefills, "
+                "and a worker also decodes"
+            )
+    for field, supported in (("method", _SPECULATION_METHODS), ("rejection_sample_method", _EXACT_VERIFICATIONS)):
+        value = options[field]
         if value not in supported:
             raise HostStartError(
                 f"--speculative-config has the {field} {value!r}, which Segue does not support: "

@@ -47,4 +47,12 @@ def test_a_refusal_names_the_argument_and_the_reason(name: str, value: object, m
 def test_unsupported_speculation_is_refused_by_name(method: str, verification: str, refused: str) -> None:
     check_arguments({"speculative_config": {"method": method}}, REQUIRED, {})
     with pytest.raises(HostStartError, match=f"'{refused}', which Segue does not support: use one of"):
-        check_speculation(method, verification)
+        check_speculation({"method": method, "rejection_sample_method": verification})
+
+
+@pytest.mark.parametrize("option", ["prefill_skip_draft_verification", "prefill_context_kv_only"])
+def test_an_option_for_servers_that_only_prefill_is_refused(option: str) -> None:
+    supported = {"method": "dflash", "rejection_sample_method": "standard"}
+    check_speculation(supported | {option: False})
+    with pytest.raises(HostStartError, match=f"remove {option} from --speculative-config"):
+        check_speculation(supported | {option: True})

@@ -14,7 +14,7 @@ def configure_speculation(config: Any) -> None:
     speculation = config.speculative_config
     if speculation is None:
         return
-    check_speculation(speculation.method, speculation.rejection_sample_method)
+    check_speculation(vars(speculation))
     # The V1 runner keeps drafts only for the previous batch, but a request skips steps while it waits for its grammar.
     if uses_v1_runner(config) and config.scheduler_config.async_scheduling:
         raise HostStartError("to speculate on vLLM's V1 model runner, add --no-async-scheduling to --vllm-args")
