@@ -36,8 +36,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Install etcd, Prometheus and Chromium
-        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends etcd-server etcd-client prometheus curl jq chromium
+      - name: Install etcd, Prometheus, numactl and Chromium
+        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends etcd-server etcd-client prometheus curl jq numactl chromium
         env:
           DEBIAN_FRONTEND: noninteractive
       - run: make ${{ matrix.target }}

@@ -21,12 +21,15 @@ import tempfile
 import threading
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 _LINUX = sys.platform == "linux"
 # Loaded up front, because dlopen between fork and exec could deadlock on a lock held by another thread.
 _LIBC = ctypes.CDLL(None)
 # These numbers are part of Linux's stable interface.
+_MADV_DONTDUMP = 16
+_MADV_POPULATE_WRITE = 23
+_MAX_NUMA_NODES = 1024
 _MFD_CLOEXEC = 1
 _PR_SET_PDEATHSIG = 1
 _TCP_NOTSENT_LOWAT = 25
@@ -70,6 +73,46 @@ def prefer_huge_pages(memory: mmap.mmap) -> None:
     """Ask for huge pages, which save page faults and TLB misses."""
     with suppress(AttributeError, OSError):
         memory.madvise(mmap.MADV_HUGEPAGE)
+
+
+def exclude_from_core_dumps(memory: mmap.mmap) -> None:
+    """Leave a mapping out of this process's core dump, on Linux."""
+    if _LINUX:
+        with suppress(OSError):
+            memory.madvise(_MADV_DONTDUMP)
+
+
+def populate(address: int, size: int) -> None:
+    """Take the page faults that writing to this page-aligned range would cause, on Linux 5.14 or newer.
+
+    Unlike `mmap.madvise`, this releases the GIL.
+    """
+    if _LINUX:
+        _LIBC.madvise(ctypes.c_void_p(address), ctypes.c_size_t(size), _MADV_POPULATE_WRITE)
+
+
+class MemoryPolicy(NamedTuple):
+    """A thread's NUMA memory policy, as the mode and the bit mask of nodes of get_mempolicy(2)."""
+
+    mode: int
+    nodes: bytes
+
+
+def memory_policy() -> MemoryPolicy | None:
+    """Return the calling thread's policy, or None without libnuma or the permission to use it."""
+    try:
+        libnuma = ctypes.CDLL("libnuma.so.1")
+    except OSError:
+        return None
+    mode = ctypes.c_int()
+    nodes = ctypes.create_string_buffer(_MAX_NUMA_NODES // 8)
+    failed = libnuma.get_mempolicy(ctypes.byref(mode), nodes, ctypes.c_ulong(_MAX_NUMA_NODES), None, 0)
+    return None if failed else MemoryPolicy(mode.value, nodes.raw)
+
+
+def set_memory_policy(policy: MemoryPolicy) -> None:
+    """Give the calling thread a policy that `memory_policy` has returned on this machine."""
+    ctypes.CDLL("libnuma.so.1").set_mempolicy(policy.mode, policy.nodes, ctypes.c_ulong(_MAX_NUMA_NODES))
 
 
 def drop_from_page_cache(fd: int) -> None:

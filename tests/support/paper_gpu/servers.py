@@ -43,7 +43,7 @@ from segue.token_ids import TokenIds
 from segue_worker.endpoint import interpreter
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.factory import load_vllm_engine
-from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.host import protocol, ram_tier
 from segue_worker.engines.vllm.job import JobStage
 from segue_worker.engines.vllm.serve_command import adopt_serve_command
 from segue_worker.kv_transfer.null import NullStorage
@@ -425,7 +425,8 @@ async def segue(
         engine = await load_vllm_engine(settings)
         stack.push_async_callback(engine.aclose)
         settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
-        memory = await engine.allocate_host_memory(MEMORY_BYTES)
+        with patch.object(ram_tier, "populate"):  # That memory must take up space only as it fills.
+            memory = await engine.allocate_host_memory(MEMORY_BYTES)
         storage = MemoryStore(engine, memory) if stores else NullStorage(engine)
         worker = await stack.enter_async_context(Worker(settings, engine, storage, FakeRegistration()))
         await engine.warm_up()

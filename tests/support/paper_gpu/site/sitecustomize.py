@@ -136,7 +136,7 @@ def _copy_within_host_memory(module: Any) -> None:
         paper_device.allocated["copy_buffers"] = mode.allocated_bytes
 
     module._runtime = lambda: SimpleNamespace(cudaHostRegister=nothing, cudaMemcpy2DAsync=copy_2d)
-    module._fault_in = lambda piece: piece  # The RAM tier then takes up memory only as it fills.
+    module.populate = lambda piece: piece  # The RAM tier then takes up memory only as it fills.
     module.reserve_copiers = reserve_copiers
 
 

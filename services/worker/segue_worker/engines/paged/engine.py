@@ -415,6 +415,7 @@ def map_host_memory(size: int) -> mmap.mmap:
             f"cannot allocate {size >> 20} MiB of host memory ({error.strerror})", remedy="lower the setting ram_bytes"
         ) from error
     portability.prefer_huge_pages(memory)
+    portability.exclude_from_core_dumps(memory)  # No purge could reach the KV cache in a dump.
     return memory
 
 

@@ -165,8 +165,10 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
         start = replace(_start_message(settings, folder), hidden_files=unused_weights(folder))
         if start.hidden_files:
             log.info("vLLM gets only the model's own shards", hidden_files=",".join(start.hidden_files))
+        # The default size of the RAM tier depends on the memory that the loaded model leaves.
+        known_ram_bytes = int(settings.ram_bytes or 0)
         with startup_phase("start vLLM"):
-            weights, _ = await asyncio.gather(hash_weights(folder), process.start(start))
+            weights, _ = await asyncio.gather(hash_weights(folder), process.start(start, known_ram_bytes))
         info = await asyncio.to_thread(_describe, settings, folder, process.ready, weights)
         return info, process
     except BaseException:

@@ -1,28 +1,28 @@
 """Start and stop the host. This runs in the worker, and `host.process` describes the other side.
 
-The host's logs go to the worker's standard error. The host inherits the worker's RAM tier as an empty file, and
-`share_memory` sets its size once the model is loaded.
+The host's logs go to the worker's standard error. The host inherits the worker's RAM tier as a file, and
+`share_memory` sets its final size once the model is loaded.
 """
 
 from __future__ import annotations
 
 import asyncio
-import mmap
 import os
 import select
 import signal
 import socket
 import subprocess
+import threading
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from segue import portability
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue_worker.engines.gpu_warnings import warn_of_unpinned_memory
-from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.host import protocol, ram_tier
 
 log = get_logger(__name__)
 
@@ -30,6 +30,7 @@ _STDERR = 2
 _READ_BYTES = 1 << 16
 _PROGRESS_INTERVAL_S = 30.0
 _EXIT_TIMEOUT_S = 1.5
+_MEMORY_REMEDY = "lower --ram-bytes or raise the worker's memory limit"
 
 
 class HostProcess:
@@ -83,12 +84,16 @@ class HostProcess:
         checked: protocol.Checked = await self._ask_to_start(protocol.Check(start))
         return checked
 
-    async def start(self, start: protocol.Start) -> None:
+    async def start(self, start: protocol.Start, min_memory_bytes: int = 0) -> None:
         """Wait until vLLM has loaded the model. There is no deadline, because a large model can take an hour.
+
+        On a GPU, the host meanwhile allocates the first `min_memory_bytes` of the shared memory.
 
         Raises:
             StartError: If vLLM refuses the configuration or exits.
         """
+        with _explaining_memory_errors(min_memory_bytes):
+            self._memory_file.truncate(min_memory_bytes)
         self.ready = await self._ask_to_start(start)
 
     async def _ask_to_start(self, message: protocol.Check | protocol.Start) -> Any:
@@ -105,16 +110,16 @@ class HostProcess:
         Raises:
             StartError: If the memory cannot be mapped.
         """
-        task = f"the allocation of a RAM tier of {size >> 20} MiB"
-        remedy = "lower --ram-bytes or raise the worker's memory limit"
-        try:
+        with _explaining_memory_errors(size):
             self._memory_file.truncate(size)
-            self.memory = memoryview(mmap.mmap(self._memory_file.fileno(), size))
-        except (OSError, OverflowError) as error:
-            raise StartError(f"{task} failed ({error})", remedy=remedy) from error
-        answer = await self._ask(protocol.MapMemory(), task, remedy)
+            memory = ram_tier.map_ram_tier(self._memory_file.fileno())
+        self.memory = memory.data
+        answer = await self._ask(protocol.MapMemory(), _describe_allocation(size), _MEMORY_REMEDY)
         if answer.page_lock_error:
             warn_of_unpinned_memory(size, answer.page_lock_error)
+        elif self.ready.model.variant.device == "cuda":
+            # The ranks have allocated every page, but this process would still fault on its first write to each.
+            threading.Thread(target=ram_tier.populate, args=(memory,), name="populate", daemon=True).start()
         return self.memory
 
     async def _ask(self, message: object, task: str, remedy: str) -> Any:
@@ -197,3 +202,15 @@ class HostProcess:
     def _close_files(self) -> None:
         self._socket.close()
         self._memory_file.close()
+
+
+def _describe_allocation(size: int) -> str:
+    return f"the allocation of a RAM tier of {size >> 20} MiB"
+
+
+@contextmanager
+def _explaining_memory_errors(size: int) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, OverflowError) as error:
+        raise StartError(f"{_describe_allocation(size)} failed ({error})", remedy=_MEMORY_REMEDY) from error

@@ -8,6 +8,7 @@ process and hide the scheduler's steps.
     process       host             `main`, and the cleanup process that ends all vLLM processes with the worker.
     startup       host             Builds vLLM's config and loads the model.
     arguments     host             The engine arguments that Segue sets or refuses.
+    numa          host             Binds the host to its GPUs' NUMA nodes.
     server        host             The main loop, and the threads for commands and copies.
     pages         host             Pins and copies in vLLM's prefix cache.
     retention     worker, host     Which sliding windows and recurrent states stay cached.
@@ -21,5 +22,6 @@ process and hide the scheduler's steps.
     selftest      ranks            Checks at startup that a copy moves exactly a page's bytes.
     step_barrier  ranks            Makes copies wait for the end of their steps on the GPU.
     device_copy   ranks            Moves bytes between the device and RAM.
+    ram_tier      all three        Maps the worker's RAM tier, and allocates it early.
     internals     host, ranks      Every use of vLLM's internals.
 """

@@ -16,7 +16,6 @@ The memfd is the worker's RAM tier. A rank that cannot store its KV cache sends 
 from __future__ import annotations
 
 import itertools
-import mmap
 import socket
 import threading
 import traceback
@@ -25,9 +24,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from segue_worker.engines.vllm.host.device_copy import Bytes, DeviceCopier, take_copiers
+from segue_worker.engines.vllm.host.device_copy import DeviceCopier, take_copiers
 from segue_worker.engines.vllm.host.internals.cache import rank_cache
 from segue_worker.engines.vllm.host.internals.core import KVTransferConfig, PassiveConnector, get_kv_transfer_group
 from segue_worker.engines.vllm.host.internals.names import overrides
@@ -41,6 +38,7 @@ from segue_worker.engines.vllm.host.protocol import (
     ModelDescription,
     StartFailed,
 )
+from segue_worker.engines.vllm.host.ram_tier import Bytes, map_ram_tier
 from segue_worker.engines.vllm.host.rank import RankCache
 from segue_worker.engines.vllm.host.step_barrier import StepBarrier
 
@@ -109,7 +107,7 @@ class _RankServer:
             self._host.send(None)
 
             self._host.receive()  # `MapMemory`: the worker has given the memfd its size.
-            memory = np.frombuffer(mmap.mmap(memory_fd, 0), np.uint8)
+            memory = map_ram_tier(memory_fd)
             self._host.send(copiers[0].page_lock(memory))
 
             for copier in copiers:

@@ -19,7 +19,6 @@ from __future__ import annotations
 import ctypes
 import functools
 import itertools
-import mmap
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol
@@ -30,8 +29,8 @@ import torch
 from torch import Tensor
 
 from segue_worker.engines.vllm.host.protocol import HostStartError
+from segue_worker.engines.vllm.host.ram_tier import PAGE_FAULT_THREADS, Bytes, populate
 
-Bytes = npt.NDArray[np.uint8]
 Index = npt.NDArray[np.int64]
 
 COPY_THREADS = 2  # One thread's DMA overlaps with the other's kernel and Python code.
@@ -45,7 +44,6 @@ _BUFFER_ROWS = 1 << 16  # The most extents in one piece, however short they are.
 # The GPU's page tables take an entry of 8 bytes, in device memory, for each 4 KiB of RAM that are page-locked.
 _LOCKED_BYTES_PER_PAGE_TABLE_BYTE = 4096 // 8
 _LOCKED_REGION_BYTES = 1 << 30  # The size of one `cudaHostRegister`. Some drivers refuse much larger ones.
-_PAGE_FAULT_THREADS = 8
 
 _TO_DEVICE = 1  # cudaMemcpyHostToDevice
 _TO_HOST = 2  # cudaMemcpyDeviceToHost
@@ -168,10 +166,10 @@ class CudaCopier:
         torch.cuda.empty_cache()  # The driver cannot put page tables into memory that PyTorch has kept.
         # Most of the time goes to page faults, which the driver would take one after another. So threads take them
         # first, while this thread locks each region that they have finished.
-        executor = ThreadPoolExecutor(_PAGE_FAULT_THREADS)
+        executor = ThreadPoolExecutor(PAGE_FAULT_THREADS)
         locked: list[Bytes] = []
         try:
-            for region in executor.map(_fault_in, _split_into_regions(memory)):
+            for region in executor.map(populate, _split_into_regions(memory)):
                 error = _runtime().cudaHostRegister(region.ctypes.data, region.nbytes, 0)
                 if error:
                     # vLLM locks memory of its own during steps, which would fail if these regions used up the limit.
@@ -254,12 +252,6 @@ def _split_for_dma(ram: Bytes) -> list[Bytes]:
     if first_address // _LOCKED_REGION_BYTES == last_address // _LOCKED_REGION_BYTES:
         return [ram]
     return [part[np.newaxis] for page in ram for part in _split_into_regions(page)]
-
-
-def _fault_in(region: Bytes) -> Bytes:
-    """Read one byte of each of the operating system's pages, so that it allocates them."""
-    region[:: mmap.PAGESIZE].max()
-    return region
 
 
 @functools.cache

@@ -33,7 +33,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from segue_worker.engines.vllm.host.device_copy import Bytes, DeviceCopier, Index
+from segue_worker.engines.vllm.host.device_copy import DeviceCopier, Index
 from segue_worker.engines.vllm.host.model import (
     CacheGroupProperties,
     ModelProperties,
@@ -42,6 +42,7 @@ from segue_worker.engines.vllm.host.model import (
     layer_groups,
 )
 from segue_worker.engines.vllm.host.pages import Copy
+from segue_worker.engines.vllm.host.ram_tier import Bytes
 from segue_worker.engines.vllm.host.selftest import check_page_copy
 from segue_worker.engines.vllm.host.step_barrier import StepBarrier
 

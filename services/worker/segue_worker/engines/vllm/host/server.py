@@ -42,6 +42,7 @@ from segue_worker.engines.vllm.host.images import JobImages, Preprocessor
 from segue_worker.engines.vllm.host.internals.config import parse_arguments, prepare_process
 from segue_worker.engines.vllm.host.internals.core import Core, ScheduledRange, watch_ranks
 from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
+from segue_worker.engines.vllm.host.ram_tier import preallocate
 from segue_worker.engines.vllm.host.retention import WindowRetention
 from segue_worker.engines.vllm.host.sampling import Translator
 from segue_worker.engines.vllm.host.startup import configure_images, load_engine
@@ -105,6 +106,8 @@ class Server:
         setup = configure_images(start, directory)
         processor = setup.processor  # The model's image processor, or None if the model is served text-only.
         prepare_process(setup.config)
+        if setup.config.device_config.device_type == "cuda":  # Elsewhere the tier takes memory only as it fills.
+            preallocate(memory_fd)
         _start_thread(watch_ranks)  # This ends the host if a rank exits, even while the model loads.
         engine = load_engine(setup, start)
 

@@ -4,6 +4,7 @@ import contextlib
 import io
 import json
 import os
+import shutil
 import socket
 import tempfile
 import unittest
@@ -13,10 +14,11 @@ from unittest import mock
 from huggingface_hub import constants as hub
 from vllm.v1.core.sched.scheduler import Scheduler
 
+from segue import portability
 from segue_worker.engines.vllm.host import server, startup  # noqa: F401 - `server` imports all that the host uses
 from segue_worker.engines.vllm.host.arguments import REQUIRED
 from segue_worker.engines.vllm.host.connector import _RankServer, transfer_config
-from segue_worker.engines.vllm.host.internals.config import check_assigned_names, create_config
+from segue_worker.engines.vllm.host.internals.config import check_assigned_names, create_config, prepare_process
 from segue_worker.engines.vllm.host.internals.names import overrides, patch
 from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, Start
 
@@ -110,6 +112,28 @@ class StartupTest(unittest.TestCase):
         llama4 = {"model_type": "llama4_text", "architectures": ["Llama4ForCausalLM"]}
         self.assertRaisesRegex(HostStartError, "chunked local attention", check, llama4)
         check(llama4, "--disable-hybrid-kv-cache-manager")
+
+    def test_an_option_for_servers_that_only_prefill_is_refused(self) -> None:
+        options = {"method": "ngram", "num_speculative_tokens": 1, "prefill_skip_draft_verification": True}
+        with self.assertRaisesRegex(Exception, "prefill_skip_draft_verification"):  # 0.32 does not know the option.
+            check(LLAMA, f"--speculative-config={json.dumps(options)}")
+
+    @unittest.skipUnless(shutil.which("numactl"), "unsupported here: numactl is not installed")
+    def test_the_host_is_bound_as_vllm_would_bind_its_engine_core(self) -> None:
+        cores = os.sched_getaffinity(0)
+        policy = portability.memory_policy()
+        self.addCleanup(os.sched_setaffinity, 0, cores)
+        self.addCleanup(portability.set_memory_policy, policy)
+        os.sched_setaffinity(0, {min(cores)})  # This makes a binding visible on a machine with one node.
+
+        def binding_after(*arguments: str):
+            with mock.patch.dict(os.environ, VLLM_WORKER_MULTIPROC_METHOD="spawn"):
+                prepare_process(check(LLAMA, *arguments))
+            return os.sched_getaffinity(0), Path("/proc/thread-self/numa_maps").read_text().split()[1]
+
+        assert binding_after() == binding_after("--no-numa-bind") == ({min(cores)}, "default")
+        node_cores = {int(path.name[3:]) for path in Path("/sys/devices/system/node/node0").glob("cpu[0-9]*")}
+        assert binding_after("--numa-bind", "--numa-bind-nodes", "0") == (node_cores & cores, "bind:0")
 
     def test_the_connector_leaves_a_vision_model_text_only(self) -> None:
         model = configure().model_config

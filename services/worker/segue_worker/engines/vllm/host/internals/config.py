@@ -20,6 +20,7 @@ from vllm.platforms import current_platform
 from vllm.sampling_params import SamplingParams, StructuredOutputsParams
 from vllm.transformers_utils.config import maybe_register_config_serialize_by_value
 from vllm.usage.usage_lib import UsageContext
+from vllm.utils import numa_utils
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 from vllm.v1.request import Request
 
@@ -27,6 +28,7 @@ from segue_worker.engines.vllm.host.arguments import REFUSED_NAMES
 from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.internals.names import patch, require
 from segue_worker.engines.vllm.host.internals.speculation import configure_speculation
+from segue_worker.engines.vllm.host.numa import adopt_binding_of_spawned_process
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
 
@@ -116,3 +118,6 @@ def prepare_process(config: Any) -> None:
     if config.device_config.device_type != "cpu":
         # Only without this variable does vLLM drop to one thread after loading. More would spin and delay the steps.
         os.environ.pop("OMP_NUM_THREADS", None)
+    with numa_utils.configure_subprocess(config, local_rank=0, process_kind="EngineCore"):
+        if config.parallel_config.numa_bind:  # Without a flag, vLLM has just decided this from the machine.
+            adopt_binding_of_spawned_process()
