@@ -231,7 +231,7 @@ def purge(
     if as_json:
         pending = [pending_to_json(item) for item in result.pending]
         not_purged = {"pending": pending, "data_left": result.data_left, "unreachable_models": remote_models}
-        print_json(removals_to_json(result, dry_run) | not_purged)
+        print_json(removals_to_json(result, dry_run) | not_purged | {"never_purged": result.never_purged})
     else:
         tables.print_purge(result, dry_run)
         if remote_models:

@@ -110,8 +110,13 @@ def print_removals(items: Sequence[maintenance_pb2.Collected], dry_run: bool) ->
 
 def print_purge(result: maintenance_pb2.PurgeResponse, dry_run: bool) -> None:
     """Print what a purge removed from the bucket, and the workers and volumes that have not finished."""
+    # A misspelt tenant gives a valid owner id too. Its purge must not read like the erasure of the intended tenant.
+    is_unknown_owner = result.never_purged and not result.collected
     if result.collected:
         print_removals(result.collected, dry_run)
+    elif is_unknown_owner:
+        typer.echo("found nothing of this owner in the bucket, and it was never purged before")
+        typer.echo("if you expected data, check the tenant's spelling and the tenant secret")
     else:
         typer.echo("nothing to remove from the bucket")
     for item in result.pending:
@@ -122,7 +127,7 @@ def print_purge(result: maintenance_pb2.PurgeResponse, dry_run: bool) -> None:
         print_problem("pending: the bucket", remedy)
     if result.pending or result.data_left:
         typer.echo("the purge is not complete; repeat it until nothing is pending")
-    elif not dry_run:
+    elif not (dry_run or is_unknown_owner):
         typer.echo("all workers have deleted their copies")
 
 

@@ -96,6 +96,20 @@ async def test_purge_asks_for_confirmation_and_waits_for_workers(
     assert (await segue("ls")).startswith("no chunks found;") and not await catalog.objects()
 
 
+async def test_a_first_purge_that_finds_nothing_does_not_claim_a_deletion(
+    catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
+) -> None:
+    # No worker keeps the purge pending.
+    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.serving_workers)])
+    await catalog.checkpoint(tenant, TOKENS)
+    misspelt = await segue("purge", "f" * 32, "--yes")
+    assert "found nothing of this owner" in misspelt and "deleted their copies" not in misspelt
+
+    for _purge in ("finds the chunks", "finds nothing, as when it is repeated until the workers have finished"):
+        output = await segue("purge", tenant.owner, "--yes")
+        assert "deleted their copies" in output and "found nothing" not in output
+
+
 async def test_purge_fails_while_the_tenant_keeps_storing_data(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -158,20 +158,22 @@ class PendingPurge(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., volume_id: _Optional[str] = ..., reason: _Optional[_Union[PendingReason, str]] = ...) -> None: ...
 
 class PurgeResponse(_message.Message):
-    __slots__ = ("phase", "collected", "totals", "done", "data_left", "pending")
+    __slots__ = ("phase", "collected", "totals", "done", "data_left", "pending", "never_purged")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     COLLECTED_FIELD_NUMBER: _ClassVar[int]
     TOTALS_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     DATA_LEFT_FIELD_NUMBER: _ClassVar[int]
     PENDING_FIELD_NUMBER: _ClassVar[int]
+    NEVER_PURGED_FIELD_NUMBER: _ClassVar[int]
     phase: str
     collected: _containers.RepeatedCompositeFieldContainer[Collected]
     totals: CollectTotals
     done: bool
     data_left: bool
     pending: _containers.RepeatedCompositeFieldContainer[PendingPurge]
-    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., data_left: _Optional[bool] = ..., pending: _Optional[_Iterable[_Union[PendingPurge, _Mapping]]] = ...) -> None: ...
+    never_purged: bool
+    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., data_left: _Optional[bool] = ..., pending: _Optional[_Iterable[_Union[PendingPurge, _Mapping]]] = ..., never_purged: _Optional[bool] = ...) -> None: ...
 
 class RepairRequest(_message.Message):
     __slots__ = ("fingerprint", "owner", "dry_run", "corrupt_keys")

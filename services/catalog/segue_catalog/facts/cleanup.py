@@ -86,6 +86,10 @@ class Cleanup:
         self._rules = rules
         self._age_leases = [purge.lease for purge in purges]
 
+    async def was_purged(self, owner: str) -> bool:
+        """Return whether a purge of the owner has ever been ordered."""
+        return await self._etcd.get(self._keys.purge(owner)) is not None
+
     async def order_purge(self, owner: str) -> None:
         """Record a new purge, which the workers then carry out."""
         lease, _ = await self._etcd.grant_lease(_AGE_LEASE_TTL_S)

@@ -232,6 +232,7 @@ class Collector:
         check_at_most("wait_ms", request.wait_ms, _MAX_PURGE_WAIT_MS)
         result = maintenance_pb2.PurgeResponse(done=True)  # The last message. The phases add their findings to it.
         run = await self._start_run(dry_run=request.dry_run, needs_ownership=False)
+        result.never_purged = not await self._cleanup.was_purged(request.owner)
         if not run.dry_run:
             # Background responses stop first, because a takeover by another ingress would be a new request, which
             # stores the tenant's chunks again.
