@@ -78,10 +78,10 @@ class AsyncS3Client:
         extra_s = len(body) / _WRITE_BYTES_PER_S
         await self._run("put", lambda: self._client.put(key, body, overwrite=True), extra_s)
 
-    async def put_if_absent(self, key: str, body: bytes) -> None:
-        """Write an object unless the key exists."""
+    async def put_if_absent(self, key: str, body: bytes) -> bool:
+        """Write an object unless the key exists, and return whether it was written."""
         extra_s = len(body) / _WRITE_BYTES_PER_S
-        await self._run("put", lambda: self._client.put(key, body, overwrite=False), extra_s)
+        return await self._run("put", lambda: self._client.put(key, body, overwrite=False), extra_s)
 
     async def remove(self, key: str) -> None:
         """Delete an object if it exists."""

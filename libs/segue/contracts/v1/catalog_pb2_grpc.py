@@ -37,7 +37,7 @@ class CatalogStub:
 
     All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls
     fail quickly with UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is
-    safe to retry.
+    safe to retry. Segue's clients repeat an unanswered call on another catalog, even while the first try still runs.
     Workers and models (registration.proto)
     """
 
@@ -229,7 +229,7 @@ class CatalogServicer:
 
     All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls
     fail quickly with UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is
-    safe to retry.
+    safe to retry. Segue's clients repeat an unanswered call on another catalog, even while the first try still runs.
     Workers and models (registration.proto)
     """
 
@@ -425,7 +425,8 @@ class CatalogServicer:
         """Stored responses (responses.proto)
 
         PutResponse stores a response of `/v1/responses` in the bucket. It can be read as soon as the call returns. It
-        fails with RESOURCE_EXHAUSTED if the owner has used up its quota. This call and the next three work without etcd.
+        fails with RESOURCE_EXHAUSTED if the owner has used up its quota. If the id is stored already, it succeeds and
+        changes nothing. This call and the next three work without etcd.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -481,7 +482,7 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def StartBackground(self, request, context):
-        """StartBackground stores a new response as PutResponse does, and gives it to the caller. A retry needs a new id.
+        """StartBackground stores a new response as PutResponse does, and gives it to the caller, who may repeat the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -708,7 +709,7 @@ class Catalog:
 
     All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls
     fail quickly with UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is
-    safe to retry.
+    safe to retry. Segue's clients repeat an unanswered call on another catalog, even while the first try still runs.
     Workers and models (registration.proto)
     """
 

@@ -124,6 +124,10 @@ class BackgroundResponses:
             except BackgroundLeaseLostError:  # The client never learns the id, so it could not free these bytes.
                 await self._responses.delete(DeleteResponseRequest(owner=owner, id=response_id))
                 raise
+            except BackgroundConflictError:
+                # An earlier try of this call may have added the record meanwhile, through another catalog.
+                if await self._leaseholders.holder_of(owner, response_id, caller=request.holder) != request.holder:
+                    raise
         return pb.StartBackgroundResponse(stored=stored)
 
     async def sync(self, request: pb.SyncBackgroundRequest) -> pb.SyncBackgroundResponse:

@@ -89,19 +89,26 @@ class ResponseStore:
         self._now_ms = now_ms
 
     async def put(self, request: responses_pb2.PutResponseRequest) -> responses_pb2.PutResponseResponse:
-        """Store a response, or raise `QuotaExceededError`. The response that crosses the quota is still stored."""
+        """Store a response, or raise `QuotaExceededError`. The response that crosses the quota is still stored.
+
+        An id is stored only once. A repeated call is therefore neither counted nor refused, and a delayed try cannot
+        overwrite the result of a background response.
+        """
         key, data = await self._encode(request)
         if not self._retention_ms:
             return responses_pb2.PutResponseResponse(stored=False)
         # Counting comes first, so that concurrent calls cannot all claim the same free space.
         bytes_before = await self._response_bytes.add(request.owner, len(data))
+        is_full = request.quota_bytes and bytes_before >= request.quota_bytes
         try:
-            if request.quota_bytes and bytes_before >= request.quota_bytes:
-                raise QuotaExceededError(bytes_before, request.quota_bytes)
-            await self._store.put(key, data)
-        except QuotaExceededError, StoreError:
+            is_written = not is_full and await self._store.put_if_absent(key, data)
+        except StoreError:
             await self._response_bytes.add(request.owner, -len(data))
             raise
+        if not is_written:
+            await self._response_bytes.add(request.owner, -len(data))
+        if is_full and await self._store.stat(key) is None:
+            raise QuotaExceededError(bytes_before, request.quota_bytes)
         return responses_pb2.PutResponseResponse(stored=True)
 
     async def replace(self, request: responses_pb2.PutResponseRequest) -> None:

@@ -194,7 +194,12 @@ class TenantRecords:
 
     async def delete(self, response_id: str) -> None:
         """Delete a record, or raise `ApiError` as `load` does."""
-        if not (_RESPONSE_ID.fullmatch(response_id) and await self.store.delete(self.owner, response_id)):
+        if not _RESPONSE_ID.fullmatch(response_id):
+            raise not_found(response_id)
+        # A deletion that is repeated after the loss of a catalog may find nothing, so a read decides about the 404.
+        existed = await self.store.get(self.owner, response_id, head_only=True) is not None
+        await self.store.delete(self.owner, response_id)  # This also frees the bytes of an expired or corrupt one.
+        if not existed:
             raise not_found(response_id)
 
     async def _get(self, response_id: str, param: str | None, *, head_only: bool = False) -> GetResponseResponse:

@@ -105,7 +105,7 @@ class ResponseStoreClient:
         return result
 
     async def delete(self, owner: str, response_id: str) -> bool:
-        """Delete a response, and return whether it existed."""
+        """Delete a response, and return whether the call's last try removed it. An earlier try may have done so."""
         request = responses_pb2.DeleteResponseRequest(owner=owner, id=response_id)
         try:
             result: responses_pb2.DeleteResponseResponse = await self._stub.DeleteResponse(request, timeout=TIMEOUT_S)

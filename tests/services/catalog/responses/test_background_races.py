@@ -8,6 +8,7 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
@@ -197,6 +198,52 @@ async def test_a_start_that_loses_its_lease_stores_nothing() -> None:
     async for scene in interleavings(start, claim):
         assert refused and not scene.calls.traces_of(3)
         await scene.calls.assert_bytes_are_counted()
+
+
+async def test_a_start_succeeds_whenever_its_repeat_overtakes_it() -> None:
+    for number in itertools.count(1):
+        calls = await new_cluster()
+        holder = await calls.new_leaseholder()
+        repeat = BeforeRequest(number, partial(calls.start, holder, 1))
+        await calls.hooked(repeat).start(holder, 1)
+        if not repeat.fired:
+            break
+        assert set(await calls.sync(holder)) == {1}
+        await calls.assert_bytes_are_counted()
+    assert number > 3
+
+
+async def test_a_start_that_crashed_at_any_point_can_be_repeated() -> None:
+    for number in itertools.count(1):
+        calls = await new_cluster()
+        holder = await calls.new_leaseholder()
+        hook = BeforeRequest(number, crash)
+        with suppress(SimulatedCrash):
+            await calls.hooked(hook).start(holder, 1)
+        await calls.start(holder, 1)
+        assert set(await calls.sync(holder)) == {1}
+        await calls.catalog.collect()  # A crash may leave the count too high until then.
+        await calls.assert_bytes_are_counted()
+        if not hook.fired:
+            break
+    assert number > 3
+
+
+async def test_a_delayed_start_does_not_overwrite_the_result_of_its_repeat() -> None:
+    async def start_and_finish(calls: Calls, holder: str) -> None:
+        await calls.start(holder, 1)
+        await calls.finish(holder, 1)
+
+    for number in itertools.count(1):
+        calls = await new_cluster()
+        holder = await calls.new_leaseholder()
+        repeat = BeforeRequest(number, partial(start_and_finish, calls, holder))
+        await calls.hooked(repeat).start(holder, 1)
+        if not repeat.fired:
+            break
+        assert await calls.body(1) == FINISHED
+        await calls.assert_bytes_are_counted()
+    assert number > 3
 
 
 async def test_of_two_starts_with_one_id_only_one_gets_the_response() -> None:

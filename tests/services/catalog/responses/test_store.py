@@ -209,6 +209,14 @@ async def test_a_quota_holds_across_concurrent_calls_catalogs_and_restarts(catal
         assert await usage(disabled) == 0
 
 
+async def test_a_repeated_put_is_counted_once_and_not_refused_for_its_own_bytes(catalog: RunningCatalog) -> None:
+    async with catalog.second_instance() as second:
+        for number in range(5):
+            assert await fill(catalog, number) and await fill(second, number)
+        assert not await fill(second, 5)
+    assert len(await catalog.objects()) == 5 and await usage(catalog) == await bucket_bytes(catalog)
+
+
 async def test_concurrent_deletions_give_the_bytes_back_once(catalog: RunningCatalog) -> None:
     await put(catalog, body=bytes(5_000))
     assert await fill(catalog, 0, OTHER_OWNER) and not await fill(catalog, 0)
@@ -260,7 +268,7 @@ async def test_collection_counts_unknown_responses_and_those_that_its_listing_mi
 
 
 async def test_a_failed_write_is_not_counted(catalog: RunningCatalog) -> None:
-    with patch.object(catalog.store, "put", side_effect=StoreUnavailableError("s3", "down")):
+    with patch.object(catalog.store, "put_if_absent", side_effect=StoreUnavailableError("s3", "down")):
         await expect_error(put(catalog), "UNAVAILABLE")
     assert await usage(catalog) == 0
 

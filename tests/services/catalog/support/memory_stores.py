@@ -225,6 +225,8 @@ class MemoryStore:
         await self.hook()
         self.objects[key] = MemoryObject(body, self.now_ms())
 
-    async def put_if_absent(self, key: str, body: bytes) -> None:
+    async def put_if_absent(self, key: str, body: bytes) -> bool:
         await self.hook()
+        is_absent = key not in self.objects
         self.objects.setdefault(key, MemoryObject(body, self.now_ms()))
+        return is_absent
