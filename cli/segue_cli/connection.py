@@ -209,7 +209,7 @@ def run[T](target: Target, command: Callable[[Any], Awaitable[T]], service: Role
     async def run_on_channel() -> T:
         channel = target.open_channel(service)
         try:
-            # The address may list several catalogs. A command does not retry its calls, so find a working one first.
+            # The address may list several catalogs. One that has lost etcd answers with errors, so find a working one.
             if isinstance(channel, FailoverChannel):
                 await channel.choose_server()
             return await command(_STUBS[service](channel))

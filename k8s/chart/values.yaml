@@ -127,6 +127,8 @@ catalog:
     requests: {cpu: 250m}
     limits: {cpu: 1, memory: 512Mi}
   settings:
+    # Keep answering until the Service has dropped the pod, and its clients have moved to another.
+    shutdown_delay_s: 10
     shutdown_grace_s: 30
     # A mistyped name should not create a second bucket.
     s3_create_bucket: false

@@ -657,7 +657,7 @@ spec:
       automountServiceAccountToken: false
       serviceAccountName: segue-catalog
       # Any preStop hook, shutdown_delay_s, shutdown_grace_s, and time to exit.
-      terminationGracePeriodSeconds: 70
+      terminationGracePeriodSeconds: 80
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
@@ -704,6 +704,7 @@ spec:
             - {name: SEGUE_CATALOG_S3_CA_FILE, value: "/etc/segue/tls/ca.crt"}
             - {name: SEGUE_CATALOG_S3_CREATE_BUCKET, value: "false"}
             - {name: SEGUE_CATALOG_S3_ENDPOINT, value: "https://segue-minio:9000"}
+            - {name: SEGUE_CATALOG_SHUTDOWN_DELAY_S, value: "10"}
             - {name: SEGUE_CATALOG_SHUTDOWN_GRACE_S, value: "30"}
             - {name: SEGUE_CATALOG_STARTUP_WAIT_S, value: "86400"}
             - {name: SEGUE_CATALOG_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}

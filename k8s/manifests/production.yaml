@@ -784,7 +784,7 @@ spec:
       automountServiceAccountToken: false
       serviceAccountName: segue-catalog
       # Any preStop hook, shutdown_delay_s, shutdown_grace_s, and time to exit.
-      terminationGracePeriodSeconds: 70
+      terminationGracePeriodSeconds: 80
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
@@ -830,6 +830,7 @@ spec:
             - {name: SEGUE_CATALOG_S3_BUCKET, value: "segue"}
             - {name: SEGUE_CATALOG_S3_CREATE_BUCKET, value: "false"}
             - {name: SEGUE_CATALOG_S3_ENDPOINT, value: "https://s3.example.org"}
+            - {name: SEGUE_CATALOG_SHUTDOWN_DELAY_S, value: "10"}
             - {name: SEGUE_CATALOG_SHUTDOWN_GRACE_S, value: "30"}
             - {name: SEGUE_CATALOG_STARTUP_WAIT_S, value: "86400"}
             - {name: SEGUE_CATALOG_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}

@@ -48,6 +48,14 @@ def test_a_stopping_ingress_gives_its_streams_30_minutes(name: str) -> None:
     assert ingress.spec["terminationGracePeriodSeconds"] > settings.shutdown_delay_s + settings.shutdown_grace_s
 
 
+@pytest.mark.parametrize("name", PRESETS)
+def test_a_stopping_catalog_answers_until_its_service_has_dropped_it(name: str) -> None:
+    catalog = preset(name).pod("catalog")
+    settings = catalog.settings()
+    assert settings.shutdown_delay_s >= 10
+    assert catalog.spec["terminationGracePeriodSeconds"] > settings.shutdown_delay_s + settings.shutdown_grace_s
+
+
 @pytest.mark.parametrize("service", SERVICES)
 def test_the_restart_of_a_frozen_process_does_not_wait_for_its_pods_grace(service: str) -> None:
     (container,) = preset("production").pod(service).containers

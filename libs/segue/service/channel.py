@@ -1,6 +1,6 @@
 """Open gRPC client channels with the cluster's TLS, keepalive and tracing options and its protocol version.
 
-With TLS, the channel is a `ReloadingChannel`. The catalog's is a `FailoverChannel`.
+With TLS, the channel is a `ReloadingChannel`. The catalog's is a `RepeatingChannel`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from segue.backoff import Backoff
 from segue.service import telemetry, version
 from segue.service.access import Role
 from segue.service.auth.reloading_channel import ReloadingChannel
-from segue.service.failover import SHUFFLE_ADDRESSES, FailoverChannel
+from segue.service.failover import SHUFFLE_ADDRESSES
+from segue.service.repeating_channel import RepeatingChannel
 from segue.service.transport import Transport
 from segue.supervision import shield
 
@@ -59,13 +60,13 @@ def open_channel(
 
 
 def open_catalog_channel(addresses: str, transport: Transport) -> grpc.aio.Channel:
-    """Open a `FailoverChannel` to the catalogs at `addresses`, which commas separate. The caller must close it.
+    """Open a `RepeatingChannel` to the catalogs at `addresses`, which commas separate. The caller must close it.
 
     Raises:
         TlsFileError: If the TLS files cannot be used.
     """
     connect = partial(open_channel, transport=transport, server=Role.CATALOG)
-    channel = FailoverChannel(
+    channel = RepeatingChannel(
         addresses, connect, _is_serving, probe_timeout_s=_CATALOG_PROBE_TIMEOUT_S, backoff=_CATALOG_SEARCH_BACKOFF
     )
     return cast(grpc.aio.Channel, channel)

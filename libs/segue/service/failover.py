@@ -31,7 +31,7 @@ import grpc
 
 from segue.backoff import Backoff
 from segue.service.logs import get_logger
-from segue.service.switching_channel import SwitchingChannel
+from segue.service.switching_channel import Connection, SwitchingChannel
 from segue.silence import silence_timeout
 from segue.supervision import spawn
 
@@ -41,6 +41,11 @@ SHUFFLE_ADDRESSES = ("grpc.service_config", '{"loadBalancingConfig": [{"pick_fir
 _PROBE_INTERVAL_S = 2.0
 
 log = get_logger(__name__)
+
+
+def is_watch(method: str) -> bool:
+    """Return whether an RPC, such as /segue.v1.Catalog/WatchEndpoints, streams changes for as long as it is open."""
+    return method.rpartition("/")[2].startswith("Watch")
 
 
 class FailoverChannel(SwitchingChannel):
@@ -87,9 +92,9 @@ class FailoverChannel(SwitchingChannel):
         return 0.0 if self._failing_since is None else time.monotonic() - self._failing_since
 
     async def choose_server(self) -> None:
-        """Try each listed address now, until one works. This is for callers that do not retry their first call."""
-        if len(self._addresses) > 1 and not await self._works(self._current.channel):
-            await self._search()
+        """Try each listed address now, until one works. This is for a command, whose first call is due at once."""
+        if len(self._addresses) > 1:
+            await self._stay_or_search()
 
     async def close(self, grace: float | None = None) -> None:
         self._monitor.cancel()
@@ -98,8 +103,7 @@ class FailoverChannel(SwitchingChannel):
 
     def _start_call(self, method: str, bind: Callable[[grpc.aio.Channel], Any], *args: Any, **options: Any) -> Any:
         call = super()._start_call(method, bind, *args, **options)
-        is_watch = method.rpartition("/")[2].startswith("Watch")
-        if not is_watch:
+        if not is_watch(method):
             return call
         watch = _Watch(call)
         self._watches.add(watch)
@@ -114,34 +118,46 @@ class FailoverChannel(SwitchingChannel):
             # Each round probes the current server again first, so a single failed probe never causes a move.
             for failures in itertools.count(1):
                 await asyncio.sleep(self._backoff.delay_s(failures, random.random()))  # noqa: S311 - jitter
-                if await self._works(self._current.channel) or await self._search():
+                if await self._stay_or_search():
                     break
             self._failing_since = None
 
-    async def _search(self) -> bool:
-        """Try each address once, the current one last. Move to the first that works, and return whether one does."""
-        after_current = self._addresses.index(self.address) + 1
-        for address in self._addresses[after_current:] + self._addresses[:after_current]:
-            if await self._try_address(address):
+    async def _stay_or_search(self) -> bool:
+        """Probe the current server, and then each address. Use the first that works, and return whether one does."""
+        current = self._current
+        if await self._works(current.channel):
+            return True
+        for address in self._search_order():
+            if await self._try_address(address, leaving=current):
                 return True
         return False
 
-    async def _try_address(self, address: str) -> bool:
-        """Move to a new connection to `address` if its server works, and return whether it does."""
+    def _search_order(self) -> list[str]:
+        """Return all addresses, the current one last."""
+        after_current = self._addresses.index(self.address) + 1
+        return self._addresses[after_current:] + self._addresses[:after_current]
+
+    async def _try_address(self, address: str, *, leaving: Connection) -> bool:
+        """Replace `leaving` by a new connection to `address` if that works, and return whether it has been replaced.
+
+        Searches may overlap. Only the first one that finds a server moves the channel.
+        """
+        if self._current is not leaving:
+            return True
         candidate = self._connect(address)
-        works = False
+        moves = False
         try:
-            works = await self._works(candidate)
+            moves = await self._works(candidate) and self._current is leaving
         finally:
-            if not works:
+            if not moves:
                 await candidate.close(None)
-        if works:
+        if moves:
             log.info("left a server that does not work", previous=self.address, address=address)
             self.address = address
             self._switch_to(candidate)
             for watch in tuple(self._watches):
                 watch.interrupt()
-        return works
+        return self._current is not leaving
 
     async def _works(self, channel: grpc.aio.Channel) -> bool:
         try:

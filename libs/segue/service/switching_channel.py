@@ -13,7 +13,9 @@ from segue.supervision import spawn
 
 
 @dataclass(eq=False)
-class _Connection:
+class Connection:
+    """A channel, and the number of calls that are running on it."""
+
     channel: grpc.aio.Channel
     active_calls: int = 0
 
@@ -26,8 +28,8 @@ class SwitchingChannel:
     """
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
-        self._current = _Connection(channel)
-        self._retired: set[_Connection] = set()  # Replaced channels that still have running calls.
+        self._current = Connection(channel)
+        self._retired: set[Connection] = set()  # Replaced channels that still have running calls.
         self._closed = False
 
     async def __aenter__(self) -> Self:
@@ -71,15 +73,15 @@ class SwitchingChannel:
 
     def _switch_to(self, channel: grpc.aio.Channel) -> None:
         previous = self._current
-        self._current = _Connection(channel)
+        self._current = Connection(channel)
         self._retired.add(previous)
         self._close_if_unused(previous)
 
-    def _end_call(self, connection: _Connection) -> None:
+    def _end_call(self, connection: Connection) -> None:
         connection.active_calls -= 1
         self._close_if_unused(connection)
 
-    def _close_if_unused(self, connection: _Connection) -> None:
+    def _close_if_unused(self, connection: Connection) -> None:
         if connection in self._retired and not connection.active_calls:
             self._retired.remove(connection)
             spawn(connection.channel.close(None), name="close a replaced channel")

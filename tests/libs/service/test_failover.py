@@ -15,7 +15,7 @@ import pytest
 from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue.service import channel as channels
-from segue.service import failover, telemetry
+from segue.service import failover, repeating_channel, telemetry
 from segue.service.access import Role
 from segue.service.channel import open_catalog_channel, open_channel
 from segue.service.failover import FailoverChannel
@@ -37,10 +37,12 @@ class NumberedCatalog(catalog_pb2_grpc.CatalogServicer):
 
     def __init__(self, number: int) -> None:
         self.number = number
+        self.renewals = 0
         self.renewing = asyncio.Event()
         self.renewing.set()
 
     async def KeepAlive(self, request: Any, context: Any) -> Any:
+        self.renewals += 1
         await self.renewing.wait()
         return registration_pb2.KeepAliveResponse(latest_epoch=self.number)
 
@@ -61,6 +63,7 @@ def quick_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failover, "_PROBE_INTERVAL_S", 0.01)
     monkeypatch.setattr(channels, "_CATALOG_SEARCH_BACKOFF", NO_DELAY)
     monkeypatch.setattr(channels, "_CATALOG_PROBE_TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr(repeating_channel, "_CHECK_AFTER_S", TIMEOUT_S)
 
 
 @asynccontextmanager
