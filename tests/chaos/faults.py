@@ -1,6 +1,6 @@
 """Inject the scheduled faults. Faults of one component run in order, and faults of different components overlap.
 
-A partition counts as a fault of two components. Killing the whole cluster overlaps with no other fault.
+A partition counts as a fault of two components. The `EXCLUSIVE_KINDS` overlap with no other fault.
 """
 
 from __future__ import annotations
@@ -24,12 +24,22 @@ from segue.contracts.v1.worker_pb2_grpc import WorkerStub
 from segue.service.access import Role
 from segue_cli.embedded.children import State
 from tests.chaos.background import Answer, BackgroundLoad
+from tests.chaos.catalog_restarts import Conversation, restart_catalogs
 from tests.chaos.cluster import ChaosCluster, Replica
 from tests.chaos.disks import Disk
 from tests.chaos.load import Load, Outcome, Stream
 from tests.chaos.log import Log
 from tests.chaos.network import NetworkFaults
-from tests.chaos.schedule import GREEDY, KILL_ALL, NETWORK_KINDS, SICK_KINDS, WORKER_FROM_ROUTER, Fault
+from tests.chaos.schedule import (
+    CATALOG_RESTARTS,
+    EXCLUSIVE_KINDS,
+    GREEDY,
+    KILL_ALL,
+    NETWORK_KINDS,
+    SICK_KINDS,
+    WORKER_FROM_ROUTER,
+    Fault,
+)
 from tests.chaos.sick_workers import SickWorkers
 from tests.support import busy, hang
 from tests.support.vllm_server import VllmServer
@@ -61,6 +71,7 @@ class Injection:
             preempted beside a greedy tenant.
         longest_gap_s: The longest time for which a stream got no token, from the injection on.
         answers: The background answers that were running. For an ingress, only those that it had accepted.
+        conversations: The stored conversations that were held during a restart of the catalogs.
     """
 
     fault: Fault
@@ -71,6 +82,7 @@ class Injection:
     longest_gap_s: float | None = None
     healed: float | None = None
     answers: list[Answer] = field(default_factory=list)
+    conversations: list[Conversation] = field(default_factory=list)
 
     @property
     def moved(self) -> int:
@@ -136,7 +148,7 @@ class Injector:
 
         Faults that have not begun by the monotonic time `deadline` are left out.
         """
-        for _, group in groupby(schedule, lambda fault: fault.kind == KILL_ALL):
+        for _, group in groupby(schedule, lambda fault: fault.kind if fault.kind in EXCLUSIVE_KINDS else None):
             faults = list(group)
             start = time.monotonic() - faults[0].at_s
             async with asyncio.TaskGroup() as tasks:
@@ -178,6 +190,9 @@ class Injector:
             await self._load.flood(fault.duration_s)
         elif fault.kind == KILL_ALL:
             injection.recovery_s = await self._kill_all()
+        elif fault.kind in CATALOG_RESTARTS:
+            signal_number = CATALOG_RESTARTS[fault.kind]
+            injection.conversations = await restart_catalogs(self._cluster, signal_number, self.problems)
         elif fault.kind in NETWORK_KINDS:
             injection.recovery_s = await self._break_network(fault)
             injection.healed = time.monotonic() - injection.recovery_s

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from tests.chaos.background import Answer
+from tests.chaos.catalog_restarts import Conversation
 from tests.chaos.cluster import GREEDY_TENANT
 from tests.chaos.faults import Injection
 from tests.chaos.load import HUNG_AFTER_S, Outcome, Stream
@@ -116,6 +117,10 @@ class Report:
             self.problems.append(f"background answer {answer.id} changed: {answer.change}")
 
     @property
+    def conversations(self) -> list[Conversation]:
+        return [conversation for item in self.injections for conversation in item.conversations]
+
+    @property
     def completion(self) -> float:
         """The share of requests that completed, leaving out abandoned ones."""
         completed, failed, hung = (self.outcomes[key] for key in (Outcome.COMPLETED, Outcome.FAILED, Outcome.HUNG))
@@ -124,6 +129,9 @@ class Report:
     def failures(self) -> Iterator[str]:
         """Yield the reasons why the run did not pass. Faults that had no effect prove nothing, so they are one."""
         yield from self.problems
+        for conversation in self.conversations:
+            if conversation.loss:
+                yield f"a stored conversation broke while the catalogs restarted: {conversation.loss}"
         if self.completion < MIN_COMPLETION:
             yield f"only {self.completion:.2%} of the requests completed"
         if not self.restored_tokens and not self.without_storage:
@@ -164,6 +172,7 @@ class Report:
         outcomes = self.outcomes
         greedy = self.greedy_outcomes
         answers = self.answers
+        conversations = self.conversations
         restored = ", ".join(f"{count:,} from {tier}" for tier, count in self.restored_tokens.most_common())
         preempted = sum(item.symptoms for item in self.injections if item.fault.kind == GREEDY)
         return [
@@ -179,6 +188,9 @@ class Report:
             f"{answers['reconnects']} reconnects, {answers['tokens']:,} tokens; "
             f"{self.not_accepted.total()} requests were not accepted",
             *(f"- Not accepted: {count} after {cause}" for cause, count in self.not_accepted.most_common()),
+            f"- Stored conversations during restarts of the catalogs: {len(conversations):,} "
+            f"({sum(item.background for item in conversations):,} in the background), "
+            f"{sum(bool(item.loss) for item in conversations)} broken",
             f"- Tokens compared with transformers: {self.checked_tokens:,}, of which {self.differing_tokens} differ",
             *(
                 f"- Answers with {feature}: {count:,} completed, of which {self.resumed_features[feature]} were resumed"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -57,13 +58,22 @@ COMPUTES_NAN = Kind("worker", "computes NaN")
 STORES_NAN = Kind("worker", "stores NaN")
 SICK_KINDS = (SLOW, FULL, COMPUTES_NAN, STORES_NAN)
 
+CATALOG_RESTARTS = {
+    Kind("catalog", "SIGTERM in turn"): signal.SIGTERM,
+    Kind("catalog", "SIGKILL in turn"): signal.SIGKILL,
+}
+"""Each catalog gets the signal and is restarted, one after the other. No request may fail meanwhile."""
+
 KINDS = (
     *(Kind(component, action) for component, actions in _ACTIONS.items() for action in actions),
     *NETWORK_KINDS,
     *SICK_KINDS,
+    *CATALOG_RESTARTS,
 )
 GREEDY = Kind("tenant", "greedy")
 KILL_ALL = Kind("cluster", "SIGKILL")
+EXCLUSIVE_KINDS = (KILL_ALL, *CATALOG_RESTARTS)
+"""These overlap with no other fault. They end every replica of a service, so the soak leaves them out."""
 SPOT_WAVE = Kind("worker", "wave")
 """Only the soak has this fault. It needs a third worker."""
 
@@ -117,9 +127,9 @@ def make_schedule(
 
 
 def _has_fixed_replica(kind: Kind) -> bool:
-    if kind.component == "catalog":
-        return kind not in NETWORK_KINDS  # These hit the catalog that has the most clients at the time.
-    return kind.component not in STORES and kind not in (GREEDY, KILL_ALL)
+    if kind.component == "catalog" and kind in NETWORK_KINDS:
+        return False  # These hit the catalog that has the most clients at the time.
+    return kind.component not in STORES and kind not in (GREEDY, *EXCLUSIVE_KINDS)
 
 
 def _lasts(kind: Kind) -> bool:

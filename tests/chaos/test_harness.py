@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.chaos.background import Answer
+from tests.chaos.catalog_restarts import Conversation
 from tests.chaos.cluster import GREEDY_TENANT
 from tests.chaos.faults import Injection
 from tests.chaos.load import Outcome, Stream
@@ -176,6 +177,14 @@ def test_a_gap_counts_from_the_fault_unless_another_fault_froze_the_stream() -> 
 def test_a_run_fails(report: Report, reason: str) -> None:
     (failure,) = report.failures()
     assert reason in failure
+
+
+def test_one_broken_conversation_fails_a_run() -> None:
+    conversations = [Conversation(background=False), Conversation(background=True, loss="HTTP 503")]
+    restart = Injection(fault("catalog", "SIGTERM in turn", "catalog"), 0, streams=[], conversations=conversations)
+    report = GOOD + report_of(injections=[restart])
+    assert list(report.failures()) == ["a stored conversation broke while the catalogs restarted: HTTP 503"]
+    assert "restarts of the catalogs: 2 (1 in the background), 1 broken" in report.markdown()
 
 
 def test_background_answers_are_counted_and_a_request_that_was_not_accepted_is_no_loss() -> None:

@@ -20,7 +20,7 @@ from segue_cli.embedded.cluster import ClusterSpec
 from tests.chaos.cluster import ChaosCluster, Replica, tls_variables
 from tests.chaos.faults import Injection, Injector
 from tests.chaos.run import INGRESS_SETTINGS, ROUTER_SETTINGS, THREE_WORKER_SETTINGS, WORKER_SETTINGS
-from tests.chaos.schedule import KILL_ALL, SICK_KINDS, SPOT_WAVE, Fault, Kind, make_schedule
+from tests.chaos.schedule import EXCLUSIVE_KINDS, SICK_KINDS, SPOT_WAVE, Fault, Kind, make_schedule
 from tests.chaos.soak import shortened
 from tests.support.fault_proxy import FaultProxy, SlowDownProxy
 from tests.support.wrapping import wrap_spec
@@ -68,7 +68,7 @@ def soak_spec(state: Path) -> ClusterSpec:
 def soak_schedule(seed: int, duration_s: float, kinds: Sequence[Kind]) -> list[Fault]:
     """Return rounds of about five minutes. The survivors are frozen, slowed down and cut off, but never killed."""
     rounds = max(1, round(duration_s / ROUND_S))
-    kinds = [SPOT_WAVE, *(kind for kind in kinds if kind not in (KILL_ALL, *SICK_KINDS))]
+    kinds = [SPOT_WAVE, *(kind for kind in kinds if kind not in (*EXCLUSIVE_KINDS, *SICK_KINDS))]
 
     def target(fault: Fault) -> str:
         if fault.kind == SPOT_WAVE:

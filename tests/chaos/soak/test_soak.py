@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.chaos.schedule import (
-    KILL_ALL,
+    EXCLUSIVE_KINDS,
     KINDS,
     SICK_KINDS,
     SPOT_WAVE,
@@ -60,7 +60,7 @@ def test_each_shortened_constant_exists_and_is_larger_in_the_product() -> None:
 def test_the_schedule_has_every_fault_but_sick_workers_and_leaves_the_survivors_alive() -> None:
     schedule = soak_schedule(seed=1, duration_s=90 * 60, kinds=KINDS)
     assert len(schedule) > 500
-    assert {fault.kind for fault in schedule} == {*KINDS, SPOT_WAVE} - {KILL_ALL, *SICK_KINDS}
+    assert {fault.kind for fault in schedule} == {*KINDS, SPOT_WAVE} - {*EXCLUSIVE_KINDS, *SICK_KINDS}
     cuts = (WORKER_FROM_ROUTER, WORKER_FROM_CATALOG, WRITER_REPLACEMENT)
     on_survivors = {fault.kind.action for fault in schedule if set(fault.targets) & set(SURVIVORS)}
     assert on_survivors == {"SIGSTOP", "reset", "busy", "drop", *(kind.action for kind in cuts)}
