@@ -10,8 +10,9 @@ Every RPC of the service must be safe to repeat, because the first try may have 
   example, which another server would report too.
 - If no server works, the call fails with the error of its try. Further calls fail at once, until a server works again.
 
-All tries share the call's timeout. A server stream is repeated only before its first message. Watches and client
-streams are left to their callers, which open them again.
+All tries share the call's timeout. A download (a server stream named `Get*`) continues where it broke off. The stream
+of a maintenance job is repeated only before its first message, because a new job would report other things. Watches and
+client streams are left to their callers, which open them again.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ class RepeatingChannel(FailoverChannel):
 
     def unary_stream(self, method: str, *args: Any, **options: Any) -> Callable[..., Any]:  # type: ignore[override]
         start = super().unary_stream(method, *args, **options)
-        return start if is_watch(method) else partial(_StreamCall, self, start)
+        if is_watch(method):
+            return start
+        is_download = method.rpartition("/")[2].startswith("Get")
+        return partial(_StreamCall, self, start, is_download=is_download)
 
     async def close(self, grace: float | None = None) -> None:
         self._closed = True
@@ -197,8 +201,30 @@ class _UnaryCall(_Call):
 
 
 class _StreamCall(_Call):
+    """A server stream. Each try of a download sends the same messages, so a repeat skips those already delivered."""
+
+    def __init__(self, *args: Any, is_download: bool, **options: Any) -> None:
+        self._is_download = is_download
+        self._delivered = 0
+        super().__init__(*args, **options)
+
+    def _start_try(self) -> None:
+        super()._start_try()
+        self._to_skip = self._delivered
+
     async def __aiter__(self) -> AsyncIterator[Any]:
-        message = await self._first_answer(lambda call: call.read())
-        while message is not grpc.aio.EOF:  # type: ignore[attr-defined, unused-ignore]
+        while True:
+            if self._is_download or not self._delivered:
+                message = await self._first_answer(self._next_message)
+            else:
+                message = await self._try.read()
+            if message is grpc.aio.EOF:  # type: ignore[attr-defined, unused-ignore]
+                return
+            self._delivered += 1
             yield message
-            message = await self._try.read()
+
+    async def _next_message(self, call: Any) -> Any:
+        while self._to_skip:
+            await call.read()
+            self._to_skip -= 1
+        return await call.read()

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
-from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
+from segue.contracts.v1 import catalog_pb2_grpc, maintenance_pb2, registration_pb2
 from segue.service import channel as channels
 from segue.service import failover, repeating_channel, telemetry
 from segue.service.access import Role
@@ -163,18 +163,34 @@ async def test_a_cancelled_call_is_not_repeated() -> None:
         assert running.cancelled() and channel._check is None
 
 
-async def test_a_stream_is_repeated_only_before_its_first_message(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_download_continues_where_it_broke_off(monkeypatch: pytest.MonkeyPatch) -> None:
     async def get_bundle(catalog: NumberedCatalog, request: Any, context: Any) -> AsyncIterator[Any]:
-        yield registration_pb2.GetBundleResponse(data=bytes([catalog.number]))
-        await asyncio.Event().wait()
+        yield registration_pb2.GetBundleResponse(data=b"a")
+        await catalog.renewing.wait()
+        yield registration_pb2.GetBundleResponse(data=b"b")
 
     monkeypatch.setattr(NumberedCatalog, "GetBundle", get_bundle)
     async with two_replicas() as replicas, open_catalog_channel(listed(replicas), Transport()) as channel:
+        first = replicas[await answering(channel)]
+        first.catalog.renewing.clear()
+        pieces = aiter(catalog_pb2_grpc.CatalogStub(channel).GetBundle(registration_pb2.GetBundleRequest()))
+        assert (await anext(pieces)).data == b"a"
+        await stop(first)
+        assert [piece.data async for piece in pieces] == [b"b"]
+
+
+async def test_a_job_is_repeated_only_before_its_first_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def purge(catalog: NumberedCatalog, request: Any, context: Any) -> AsyncIterator[Any]:
+        yield maintenance_pb2.PurgeResponse(phase=str(catalog.number))
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(NumberedCatalog, "Purge", purge)
+    async with two_replicas() as replicas, open_catalog_channel(listed(replicas), Transport()) as channel:
         first = await answering(channel)
         await stop(replicas[first])
-        pieces = aiter(catalog_pb2_grpc.CatalogStub(channel).GetBundle(registration_pb2.GetBundleRequest()))
-        assert (await anext(pieces)).data == bytes([1 - first])
+        messages = aiter(catalog_pb2_grpc.CatalogStub(channel).Purge(maintenance_pb2.PurgeRequest()))
+        assert (await anext(messages)).phase == str(1 - first)
 
         replicas[1 - first].proxy.reset()
         with pytest.raises(grpc.aio.AioRpcError):
-            await anext(pieces)
+            await anext(messages)
