@@ -41,9 +41,9 @@ def random_stalls() -> Iterator[None]:
         stall()
         return events
 
-    def stalled_job(job: Any) -> None:
+    def stalled_job(job: Any, *args: Any) -> None:
         stall()
-        run_job(job)
+        run_job(job, *args)
 
     with patch.object(DefaultSelector, "select", stalled_select), patch.object(thread._WorkItem, "run", stalled_job):
         yield
