@@ -6,6 +6,7 @@ The file is on this machine or in a Kubernetes Secret. A key's id is the first d
 from __future__ import annotations
 
 import re
+import sys
 from contextlib import suppress
 from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
@@ -20,7 +21,7 @@ from segue.continuation import tenancy
 from segue.secrets.api_keys import DIGEST_PREFIX, KEY_ID_DIGITS, generate_key, key_digest
 from segue.service.settings import SIZE_PATTERN
 from segue_cli.connection import Connection, fail
-from segue_cli.keys.editor import Draft
+from segue_cli.keys.editor import Draft, KeyStore
 from segue_cli.options import Json, connected
 from segue_cli.output import print_json
 from segue_ingress.tenants.keys_file import MAX_LIMIT, KeysFile, Limits, format_time, is_model_name, parse_time
@@ -52,26 +53,33 @@ def create(
     """Create a key for a new or existing tenant, and print it. Only its digest is stored."""
     expiry = _parse_expiry(expires)
     key = generate_key()
-
-    def add_key(draft: Draft) -> None:
-        # An existing tenant may have any id, because the file can be written by hand.
-        is_new_tenant = tenant not in draft.keys.values()
-        if is_new_tenant and not re.fullmatch(r"\w[\w.@:/+-]{0,127}", tenant):
-            fail(f"{tenant!r} is not a tenant id: use up to 128 letters, digits and the characters _.@:/+-")
-        draft.keys[key_digest(key)] = tenant
-        if expiry is not None:
-            draft.expiries[key_digest(key)] = expiry
-
     store = cluster.keys()
-    setup_note = store.setup_note()  # Ask before the edit, which creates the file.
-    store.edit(add_key, create=True)
+    notes = _store_key(store, key, tenant, expiry)
 
     print(key)
     _report(f"Created key {key_digest(key)[:KEY_ID_DIGITS]} for {tenant} in {store.name}. It cannot be shown again.")
-    if expiry is not None:
-        _report(f"It expires at {format_time(expiry)}.")
-    _report(store.delay_note)
-    _report(setup_note)
+    for note in notes:
+        _report(note)
+
+
+@app.command()
+@connected("keys_file")
+def add(
+    cluster: Connection,
+    tenant: TenantId,
+    expires: Annotated[str, typer.Option(metavar="WHEN", help=_EXPIRY_HELP)] = "never",
+) -> None:
+    """Add a key that clients already have, from standard input. Only its digest is stored."""
+    expiry = _parse_expiry(expires)
+    key = (typer.prompt("Key", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.read()).strip()
+    if not re.fullmatch("[!-~]+", key) or key.lower().startswith(DIGEST_PREFIX):
+        fail("standard input must be one key in ASCII, and not its digest: run `printf %s KEY | segue keys add TENANT`")
+    store = cluster.keys()
+    notes = _store_key(store, key, tenant, expiry)
+
+    _report(f"Added key {key_digest(key)[:KEY_ID_DIGITS]} for {tenant} to {store.name}.")
+    for note in notes:
+        _report(note)
 
 
 @app.command("list")
@@ -219,6 +227,27 @@ def limit(
     if models:
         _report(f"Models of {tenant}: {model_names}.")
     _report(store.delay_note)
+
+
+def _store_key(store: KeyStore, key: str, tenant: str, expiry: datetime | None) -> list[str]:
+    """Add a key's digest to the keys file, which is created if necessary. Return the notes to show to the user."""
+    digest = key_digest(key)
+
+    def add_key(draft: Draft) -> None:
+        # An existing tenant may have other characters in its id, because the file can be written by hand.
+        is_new_tenant = tenant not in draft.keys.values()
+        if is_new_tenant and not re.fullmatch(r"\w[\w.@:/+-]{0,127}", tenant):
+            fail(f"{tenant!r} is not a tenant id: use up to 128 letters, digits and the characters _.@:/+-")
+        if digest in draft.keys:
+            fail(f"tenant {draft.keys[digest]!r} already has this key: to replace it, run `segue keys revoke` first")
+        draft.keys[digest] = tenant
+        if expiry is not None:
+            draft.expiries[digest] = expiry
+
+    setup_note = store.setup_note()  # Ask before the edit, which creates the file.
+    store.edit(add_key, create=True)
+    expiry_note = "" if expiry is None else f"It expires at {format_time(expiry)}."
+    return [expiry_note, store.delay_note, setup_note]
 
 
 def _matches(argument: str, digest: str) -> bool:

@@ -217,3 +217,16 @@ def test_the_owner_id_in_a_log_leads_to_the_keys_to_revoke(monkeypatch: pytest.M
     keys(f"revoke --tenant {found['tenant']}")
     assert list(load().keys.values()) == ["alice"]
     assert "no tenant with owner id" in error_of(f"list --owner {owner}")
+
+
+def test_an_existing_key_is_added_as_its_digest() -> None:
+    key = "managedByOperationsTeam"
+    added = CliRunner().invoke(app, "add alice --expires 30d", input=f"{key}\r\n")
+    assert added.exit_code == 0 and key not in added.output + FILE.read_text()
+    assert Tenants(bytes(32), FILE).authenticate(f"Bearer {key}").id == "alice"
+
+    before = load()
+    for text, message in ((key, "already has"), ("", "one key"), ("a\nb", "one key"), ("sha256:ab", "not its digest")):
+        refused = CliRunner().invoke(app, "add bob", input=text)
+        assert refused.exit_code == 1 and message in refused.stderr
+    assert load() == before and list(before.expiries) == [key_digest(key)]

@@ -24,13 +24,9 @@ from pathlib import Path
 from typing import NamedTuple, TypeGuard
 
 from segue.secrets.api_keys import DIGEST_PREFIX, KEY_PREFIX, key_digest
+from segue_ingress.tenants.plaintext_keys import looks_generated
 
 MAX_LIMIT = 10**15
-_MIN_PLAINTEXT_CHARACTERS = 20
-_MIN_DISTINCT_CHARACTERS = 10
-_CHANGE_OF_KIND = re.compile(r"\d(?=[A-Za-z])|[A-Za-z](?=\d)|[a-z](?=[A-Z])")
-_MIN_CHANGES_OF_KIND = 5
-_LONGER_THAN_A_NAME = re.compile("[A-Za-z]{32}")
 _HEX_DIGEST = re.compile("[0-9a-f]{64}", re.IGNORECASE)
 _ENTRY_FORM = '"sha256:DIGEST" = "TENANT"'
 
@@ -114,7 +110,7 @@ def parse(path: Path, text: str) -> KeysFile:
         KeysFileError: If the text is invalid.
     """
     content = _decode(path, text)
-    limits = _parse_limits(path, content.pop("limits", {}))
+    limits = _parse_limits(path, text, content.pop("limits", {}))
     entries = content.get("keys", content)  # Without a table `keys`, the keys stand at the top level.
     if not content or not isinstance(entries, dict):
         raise KeysFileError(path, "has no table `keys`")
@@ -188,20 +184,22 @@ def _parse_key(path: Path, text: str, entry: str, value: object) -> _Key:
     has_misspelt_prefix = not _is_digest(entry) and re.match(r"sha.?256", entry, re.IGNORECASE)
     if not entry or not _is_tenant_id(tenant) or has_misspelt_prefix:
         raise KeysFileError(path, f"has an entry{_line_of(entry, text)} that is not of the form {_ENTRY_FORM}")
-    is_bare_digest = _HEX_DIGEST.fullmatch(tenant) and not _is_digest(entry)
-    if is_bare_digest or tenant.lower().startswith((DIGEST_PREFIX, KEY_PREFIX)):
+    is_bare_digest = _HEX_DIGEST.fullmatch(tenant.strip()) and not _is_digest(entry)
+    if is_bare_digest or tenant.strip().lower().startswith((DIGEST_PREFIX, KEY_PREFIX)):
         raise KeysFileError(
             path, f"has a key in place of a tenant{_line_of(entry, text)}; write the entry as {_ENTRY_FORM}"
         )
-    if not _is_digest(entry) and not _looks_random(entry):
+    if not _is_digest(entry) and not looks_generated(entry):
         raise KeysFileError(
             path,
             f"has an entry{_line_of(entry, text)} whose name would be an API key that is easy to guess; "
-            f"delete it, or write it as {_ENTRY_FORM}",
+            "delete it, and if it is a real key, add its digest with `printf %s KEY | segue keys add TENANT` "
+            "and this file's --file or -n",
         )
     digest = entry[len(DIGEST_PREFIX) :].lower() if _is_digest(entry) else key_digest(entry)
     if not _HEX_DIGEST.fullmatch(digest):
         raise KeysFileError(path, f"has a digest{_line_of(entry, text)} that is not 64 hex digits")
+    _refuse_padded_id(path, text, tenant, entry)
 
     if table.keys() - {"tenant", "expires"}:
         raise KeysFileError(path, f"gives a key{_line_of(entry, text)} a field other than `tenant` and `expires`")
@@ -215,11 +213,12 @@ def _parse_key(path: Path, text: str, entry: str, value: object) -> _Key:
     return _Key(digest, tenant, expires)
 
 
-def _parse_limits(path: Path, tables: object) -> dict[str, Limits]:
+def _parse_limits(path: Path, text: str, tables: object) -> dict[str, Limits]:
     if not isinstance(tables, dict) or not all(isinstance(table, dict) for table in tables.values()):
         raise KeysFileError(path, "has limits that are not in a table `limits.TENANT`")
     names = [field.name for field in fields(Limits)]
     for tenant, table in tables.items():
+        _refuse_padded_id(path, text, tenant, entry=tenant)
         for name, value in table.items():
             if name not in names:
                 raise KeysFileError(path, f"gives tenant {tenant!r} a limit other than {', '.join(names)}")
@@ -232,19 +231,16 @@ def _parse_limits(path: Path, tables: object) -> dict[str, Limits]:
     return {tenant: Limits(**table) for tenant, table in tables.items()}
 
 
+def _refuse_padded_id(path: Path, text: str, tenant: str, entry: str) -> None:
+    """Refuse an id such as "search ", which would be another tenant than "search", and lack its limits."""
+    if tenant != tenant.strip():
+        raise KeysFileError(
+            path, f"has whitespace around the tenant id {tenant!r}{_line_of(entry, text)}; remove that whitespace"
+        )
+
+
 def _is_digest(entry: str) -> bool:
     return entry.lower().startswith(DIGEST_PREFIX)
-
-
-def _looks_random(key: str) -> bool:
-    """Tell a generated key from a name, a comment or a placeholder.
-
-    Names such as "llama-70b-eval-team" and "managedByOperations" consist of words, whereas a key often changes between
-    digits, small letters and capitals, or is one long run of letters.
-    """
-    if len(key) < _MIN_PLAINTEXT_CHARACTERS or len(set(key)) < _MIN_DISTINCT_CHARACTERS or " " in key:
-        return False
-    return len(_CHANGE_OF_KIND.findall(key)) >= _MIN_CHANGES_OF_KIND or bool(_LONGER_THAN_A_NAME.search(key))
 
 
 def _line_of(entry: str, text: str) -> str:
@@ -254,4 +250,4 @@ def _line_of(entry: str, text: str) -> str:
 
 
 def _is_tenant_id(value: object) -> TypeGuard[str]:
-    return isinstance(value, str) and value != "" and value.isprintable()
+    return isinstance(value, str) and value.strip() != "" and value.strip().isprintable()

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import json
+import random
+import uuid
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from segue_ingress.tenants.keys_file import KeysFileError, Limits, parse, read_text
+from segue_ingress.tenants.plaintext_keys import looks_generated
 from tests.support.keys import toml_entries
 
 KEY = "sk-1f3a9c7e5b2d48f6a0c4"
@@ -116,3 +121,67 @@ def test_errors_give_a_reason_and_reveal_no_key(name: str, text: str, reason: st
     with pytest.raises(KeysFileError, match=reason) as error:
         parse(Path(name), text)
     assert "sk-1" not in str(error.value)
+
+
+SHAPES: dict[str, Callable[[bytes], str]] = {
+    "hex": bytes.hex,
+    "hex with a prefix": lambda data: f"sk-{data.hex()}",
+    "UUID": lambda data: str(uuid.UUID(bytes=data, version=4)),
+    "base32": lambda data: base64.b32encode(data + hashlib.sha256(data).digest()[:4]).decode(),
+    "base64": lambda data: base64.b64encode(data).decode(),
+    "base64 for URLs": lambda data: base64.urlsafe_b64encode(data).decode().rstrip("="),
+}
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_at_most_one_generated_key_in_ten_thousand_needs_a_digest(shape: str) -> None:
+    rng = random.Random(0)
+    keys = (SHAPES[shape](rng.randbytes(16)) for _ in range(100_000))
+    assert len([key for key in keys if not looks_generated(key)]) <= 10
+
+
+@pytest.mark.parametrize(
+    "key",
+    ["HY-pTROrvkihrmuWaBw0-Q", "83920571-6648-4092-9371-50ecab274196", "sk-7305918264470193856adfceb2904817"],
+)
+def test_a_generated_key_needs_no_changes_between_kinds_of_character(key: str) -> None:
+    assert parse(Path("a.json"), json.dumps({key: "alice"})).plaintext_keys == 1
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "ChangeMeBeforeProduction",
+        "Research-Cluster-20270701",
+        "vLLM-GPU-cluster-staging",
+        "Acme-Corp-CRM-prod-2027",
+        "MySuperSecretPassword123",
+        "sk-proj-XXXXXXXXXXXXxxxxxxxx",
+        "thisisaplaceholderforteam2pleasechange",
+        "deadbeef" * 4,
+        "00112233445566778899aabbccddeeff",
+        "00000000-0000-4000-8000-000000000000",
+        "12345678-1234-1234-1234-123456789abc",
+    ],
+)
+def test_a_name_or_a_placeholder_in_a_generators_shape_is_refused_with_the_remedy(name: str) -> None:
+    with pytest.raises(KeysFileError, match=r"easy to guess.*segue keys add TENANT") as error:
+        parse(Path("a.json"), json.dumps({name: "alice"}))
+    assert name not in str(error.value)
+
+
+@pytest.mark.parametrize("tenant", ["search ", " search", "search\t", "search\n", "search\u00a0"])
+def test_whitespace_around_a_tenant_id_is_refused(tenant: str) -> None:
+    for content in (
+        {KEY: tenant},
+        {KEY: {"tenant": tenant, "expires": "2027-07-01"}},
+        {KEY: "search", "limits": {tenant: {"tokens_per_minute": 1}}},
+    ):
+        with pytest.raises(KeysFileError, match="whitespace around the tenant id") as error:
+            parse(Path("a.json"), json.dumps(content))
+        assert repr(tenant) in str(error.value)
+
+
+@pytest.mark.parametrize("tenant", ["Search Team", "R&D (Zürich)", "研究", "a" * 200])
+def test_any_other_printable_tenant_id_is_valid(tenant: str) -> None:
+    assert parse(Path("a.json"), json.dumps({KEY: tenant})).keys == {DIGEST: tenant}
