@@ -12,6 +12,7 @@ from pathlib import Path
 
 from segue_worker.engines.vllm.command_line import parse_command
 from segue_worker.engines.vllm.host.protocol import VLLM_CPU_VERSION, VLLM_VERSION, VLLM_VERSIONS
+from segue_worker.engines.vllm.shell_words import split_words
 
 _PRINT_VERSION = "import importlib.metadata as m; print(m.version('vllm'))"
 _TIMEOUT_S = 60.0
@@ -53,7 +54,8 @@ def worker_arguments(given: str) -> str:
     """
     if _value(given, _MAX_MODEL_LEN) is not None or os.environ.get("SEGUE_WORKER_MAX_CONTEXT"):
         return given
-    return f"{given} --max-model-len auto".lstrip()
+    # The flag would be lost after a comment or a pipe, so only the command's own words are kept.
+    return " ".join([*(word.source for word in split_words(given)), "--max-model-len auto"])
 
 
 def gpus_per_worker(arguments: str) -> int:

@@ -459,6 +459,8 @@ async def test_the_start_says_that_a_model_without_a_template_takes_no_chats(
 def test_the_context_is_fitted_unless_the_user_has_set_it(monkeypatch: pytest.MonkeyPatch) -> None:
     assert worker_arguments("") == "--max-model-len auto"
     assert worker_arguments("vllm serve m -tp 2") == "vllm serve m -tp 2 --max-model-len auto"
+    for ending in (" # the API", " 2>&1 | tee log", " &"):
+        assert worker_arguments(f'--port "$PORT"{ending}') == '--port "$PORT" --max-model-len auto'
     for given in ("--max-model-len 4096", "--max_model_len=8k"):
         assert worker_arguments(given) == given
     monkeypatch.setenv("SEGUE_WORKER_MAX_CONTEXT", "4096")

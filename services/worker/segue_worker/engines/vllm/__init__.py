@@ -15,8 +15,8 @@
     timing       Learns step costs and predicts queue time.
     identity     Computes the model's fingerprint.
 
-`command_line` splits a pasted `vllm serve` command, and `serve_command` turns its flags into worker settings.
-`server_flags` lists the flags that are ignored or refused.
+`shell_words` and `command_line` split a pasted `vllm serve` command into words and flags, and `serve_command` turns the
+flags into worker settings. `server_flags` lists the flags that are ignored or refused.
 
 The host imports this file in vLLM's environment, so it must import nothing.
 """

@@ -9,20 +9,15 @@ import json
 import re
 import shlex
 from collections.abc import Sequence
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import NamedTuple
 
 import yaml
 
 from segue.service.errors import StartError
+from segue_worker.engines.vllm.shell_words import Word, split_words, whole_variable
 
-# Group 1 is text to keep: in quotes, a backslash before a visible character, or as in `my\ folder`. The rest is for the
-# shell: a continuation, whose line break has become a space if YAML has folded the lines, a comment or a redirection.
-_SHELL_SYNTAX = re.compile(
-    r"""('[^']*'|"(?:\\.|[^"\\])*"|\\\S|(?<=\S)\\ (?=[^\s-]))|\\\s|(?<!\S)(?:#|[\d&]?>|&(?!&))[^\n]*""", re.DOTALL
-)
-_SHELL = re.compile(r"(\S*/)?(ba)?sh -\w*c ")
 # The programs that start vLLM's server, with or without their folder.
 _PROGRAM = re.compile(r"(exec )?(\S*/)?(vllm|python[\d.]*( -u)? -m vllm\.entrypoints\.[\w.]+)( |$)")
 _FLAG = re.compile(r"--?[a-zA-Z][^\s=]*(=|$)")  # Neither -1 nor a text that begins with a dash is a flag.
@@ -39,6 +34,7 @@ class Flag(NamedTuple):
     """A flag as the operator has written it, with its values."""
 
     words: tuple[str, ...]
+    variable: str = ""  # The first of the shell's variables in its values, which nothing has expanded.
 
     @property
     def name(self) -> str:
@@ -64,6 +60,7 @@ class Command(NamedTuple):
 
     model: str | None
     flags: list[Flag]
+    model_variable: str = ""  # As `Flag.variable`.
 
 
 def parse_command(text: str) -> Command:
@@ -74,15 +71,16 @@ def parse_command(text: str) -> Command:
     ('a/b', [('--max-model-len', ('-1',))])
 
     Raises:
-        StartError: If the command sets a variable, lacks its model or has a stray word, or its file is unusable.
+        StartError: If the command sets a variable, lacks its model, has a stray word or operator, or its file is
+            unusable.
         ValueError: If a quotation is not closed.
     """
-    all_words = _split_words(text)
+    all_words = split_words(text)
     words = _without_program(all_words)
-    positional = list(takewhile(lambda word: not _FLAG.match(word), words))
+    positional = list(takewhile(lambda word: not _FLAG.match(word.text), words))
     if len(positional) > 1:
         raise StartError(
-            f"--vllm-args begins with {shlex.join(positional)}",
+            f"--vllm-args begins with {shlex.join(_texts(positional))}",
             remedy="begin with `vllm serve MODEL`, the model or a flag",
         )
 
@@ -93,34 +91,35 @@ def parse_command(text: str) -> Command:
     flags = _read_config(files[0]) if files else []
     flags += [flag for flag in given if flag.name != "--config"]
 
-    models = [_single_value(flag) for flag in flags if flag.name == "--model"] + positional
-    if not models and _PROGRAM.match(" ".join(all_words)):
+    models = [(_single_value(flag), flag.variable) for flag in flags if flag.name == "--model"]
+    models += [(word.text, word.variable) for word in positional]
+    if not models and _PROGRAM.match(" ".join(_texts(all_words))):
         # Only vLLM knows which of its flags take a value, so a model among them cannot be told from one.
         raise StartError("--vllm-args has a command without a model", remedy="put any model before the flags")
-    return Command(models[-1] if models else None, [flag for flag in flags if flag.name != "--model"])
+    model, model_variable = models[-1] if models else (None, "")
+    return Command(model, [flag for flag in flags if flag.name != "--model"], model_variable)
 
 
-def _split_words(text: str) -> list[str]:
-    """Split a command as a shell does, and unwrap one such as `bash -c 'vllm serve a/b'`."""
-    words = shlex.split(_SHELL_SYNTAX.sub(lambda found: found[1] or " ", text))
-    return _split_words(words[2]) if len(words) == 3 and _SHELL.match(" ".join(words)) else words
-
-
-def _without_program(words: Sequence[str]) -> Sequence[str]:
+def _without_program(words: Sequence[Word]) -> Sequence[Word]:
     """Remove a leading `vllm serve`, `serve` or `python -m vllm.entrypoints.openai.api_server`."""
-    leading = takewhile(lambda word: not word.startswith("-"), words)
-    variables = [word.partition("=")[0] for word in leading if re.match(r"\w+=", word)]
+    leading = takewhile(lambda text: not text.startswith("-"), _texts(words))
+    variables = [text.partition("=")[0] for text in leading if re.match(r"\w+=", text)]
     if variables:
         # Quote only the names, because a value may be a secret.
         raise StartError(f"--vllm-args sets {', '.join(variables)}", remedy="use the worker's environment for that")
-    program = _PROGRAM.match(" ".join(words))
+    program = _PROGRAM.match(" ".join(_texts(words)))
     rest = words[len(program[0].split()) :] if program else words
-    return rest[1:] if rest and rest[0] == "serve" else rest
+    return rest[1:] if rest and rest[0].text == "serve" else rest
 
 
-def _split_flags(words: Sequence[str]) -> list[Flag]:
-    starts = [index for index, word in enumerate(words) if _FLAG.match(word)]
-    return [Flag(tuple(words[start:end])) for start, end in zip(starts, [*starts[1:], len(words)], strict=False)]
+def _split_flags(words: Sequence[Word]) -> list[Flag]:
+    starts = [index for index, word in enumerate(words) if _FLAG.match(word.text)]
+    groups = [words[start:end] for start, end in pairwise([*starts, len(words)])]
+    return [Flag(_texts(group), next((word.variable for word in group if word.variable), "")) for group in groups]
+
+
+def _texts(words: Sequence[Word]) -> tuple[str, ...]:
+    return tuple(word.text for word in words)
 
 
 def _single_value(flag: Flag) -> str:
@@ -162,8 +161,12 @@ def _flag_of_key(key: str, value: object) -> Flag | None:
             has_negation = bare.name not in SWITCHES_WITHOUT_NEGATION and not bare.name.startswith("--no-")
             return Flag((f"--no-{key}",)) if has_negation else None
         case list():
-            return Flag((*bare.words, *map(str, value)))
+            return _flag_with_values(bare, [str(item) for item in value])
         case bool() | dict():
             return Flag((*bare.words, json.dumps(value, default=str)))
         case _:
-            return Flag((*bare.words, str(value)))
+            return _flag_with_values(bare, [str(value)])
+
+
+def _flag_with_values(bare: Flag, values: Sequence[str]) -> Flag:
+    return Flag((*bare.words, *values), next(filter(None, map(whole_variable, values)), ""))

@@ -13,6 +13,7 @@ refused (`server_flags`). The engine's flags stay in `vllm_args`, for vLLM's own
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -24,8 +25,9 @@ from segue.models.bundle import ToolCallParser
 from segue.redaction import redact
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
-from segue_worker.engines.vllm.command_line import Flag, parse_command
+from segue_worker.engines.vllm.command_line import Command, Flag, parse_command
 from segue_worker.engines.vllm.server_flags import IGNORED, REFUSED, TRANSLATED, resolve_switch
+from segue_worker.models.reference import HubModel
 from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
@@ -54,21 +56,24 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
     A worker setting that was given explicitly wins over a flag.
 
     Raises:
-        StartError: If a flag is refused or has an invalid value, or the command is malformed or names another model.
+        StartError: If a flag is refused, or would take effect with an invalid value or an unexpanded variable, or the
+            command is malformed or names another model.
     """
     command = parse_command(settings.vllm_args)
     given = {name: getattr(settings, name) for name in settings.model_fields_set}
-    adopted = _model_setting(command.model, settings)
+    adopted = _model_setting(command, settings)
     flag_of_setting: dict[str, Flag] = {}  # For error messages.
     engine_words: list[str] = []
     for flag in _join_dotted_flags(command.flags):
         changes = _translate(flag, settings)
         if changes is None:  # The flag is for vLLM's engine.
+            _refuse_variable(flag.name, flag.variable)
             engine_words += flag.words
             continue
         for name, value in changes.items():
             is_unset = given.get(name) in (None, "")
             if is_unset or name == "aliases":  # The new aliases include those that were given.
+                _refuse_variable(flag.name, flag.variable)
                 adopted[name] = value
                 flag_of_setting[name] = flag
             elif value is None or name == "served_model_name":
@@ -86,19 +91,45 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
         raise StartError(f"--vllm-args has {source}: {problem}", remedy="correct or remove it") from None
 
 
-def _model_setting(model: str | None, settings: WorkerSettings) -> dict[str, Any]:
+def _model_setting(command: Command, settings: WorkerSettings) -> dict[str, Any]:
     """Return the setting for the command's model, or nothing if the worker has its model."""
+    model = command.model
     if model is None:
         return {}
     if "model" not in settings.model_fields_set:
+        _refuse_variable("the model", command.model_variable)
         return {"model": model}
-    # The settings may add a revision, or name a copy in a folder or a bucket.
-    if Path(model).name.lower() not in f"{settings.model} {settings.model_name}".lower():
+    if not _is_workers_model(model, settings):
         raise StartError(
             f"--vllm-args has the model {redact(model)}, but the worker's model is {settings.model}",
             remedy="remove the model from the command, or set the worker's to the same one",
         )
     return {}
+
+
+def _is_workers_model(model: str, settings: WorkerSettings) -> bool:
+    """Return whether the worker has this model, perhaps at a revision, or as a copy in a folder or a bucket."""
+    pasted_id = _hub_id(model)
+    own_id = _hub_id(settings.model)
+    if pasted_id and own_id and pasted_id != own_id:
+        return False
+    return Path(model).name.lower() in f"{settings.model} {settings.model_name}".lower()
+
+
+def _hub_id(model: str) -> str | None:
+    """Return a model's Hub id in lowercase and without its revision, or None for a folder or a bucket."""
+    hub_model = HubModel.parse(model)
+    return hub_model.repository.lower() if hub_model and not Path(model).is_dir() else None
+
+
+def _refuse_variable(subject: str, variable: str) -> None:
+    """Raise `StartError` if there is a `variable`, which would otherwise be taken letter for letter."""
+    if variable:
+        name = re.match(r"\$\{?([\w@*]+)", variable)  # Quote only the name, because a default may be a secret.
+        found = f"the variable ${name[1]}" if name else "an expression such as $(...)"
+        raise StartError(
+            f"--vllm-args has {found} in {subject}, which no shell has expanded", remedy="write out its value"
+        )
 
 
 def _join_dotted_flags(flags: Iterable[Flag]) -> Iterator[Flag]:
@@ -107,6 +138,7 @@ def _join_dotted_flags(flags: Iterable[Flag]) -> Iterator[Flag]:
     The joined flags come last. As in vLLM, they thus replace a JSON object that the same flag has elsewhere.
     """
     objects: dict[str, dict[str, Any]] = {}
+    variables: dict[str, str] = {}
     for flag in flags:
         if not flag.key or flag.name not in _JSON_FLAGS:
             yield flag
@@ -118,8 +150,9 @@ def _join_dotted_flags(flags: Iterable[Flag]) -> Iterator[Flag]:
         except ValueError:
             value = flag.values[0]
         objects.setdefault(flag.name, {})[flag.key] = value
+        variables[flag.name] = variables.get(flag.name) or flag.variable
     for name, content in objects.items():
-        yield Flag((name, json.dumps(content)))
+        yield Flag((name, json.dumps(content)), variables[name])
 
 
 def _translate(flag: Flag, settings: WorkerSettings) -> dict[str, Any] | None:

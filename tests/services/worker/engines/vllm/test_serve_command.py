@@ -280,3 +280,109 @@ def test_a_copy_of_the_commands_model_is_recognized_by_its_served_name() -> None
 def test_a_model_that_conflicts_with_another_setting_is_explained() -> None:
     with pytest.raises(StartError, match=r"the model s3://segue/qwen: .*use another bucket"):
         paste("vllm serve s3://segue/qwen", s3_bucket="segue")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "{name} --seed 1 | tee -a vllm.log",
+        "--seed 1 {name} 2>&1 | tee vllm.log",
+        "--seed 1 {name}|& tee vllm.log",
+        "--seed 1 {name}; echo done",
+        "--seed 1 {name} && echo done || exit 1",
+        "--seed 1 {name} > log 2>&1 & echo $! > pid",
+        "{name} > log 2>&1 --seed 1",
+        "{name}>log --seed 1",
+        "2>/dev/null {name} < /dev/null --seed 1",
+        '{name} &>> "$LOGS/my log" --seed 1',
+        "{name} > \\\n log --seed 1",
+        "{name} > >(tee log) 2>&1 --seed 1",
+        "{name} --port $PORT --host ${{HOST:-0.0.0.0}} --seed 1",
+        "{name} --port $(cat ports | head -n 1) --reasoning-parser $PARSER --seed 1",
+    ],
+)
+def test_the_shells_syntax_adds_no_value_and_drops_no_flag(command: str) -> None:
+    text = "vllm serve acme/small " + command.format(name="--served-model-name chat")
+    for settings in (paste(text), paste(f"bash -c {shlex.quote(text)}")):
+        assert (settings.model_name, settings.aliases, settings.vllm_args) == ("chat", (), "--seed 1")
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("--served-model-name a|b --seed 1", r"--seed after the shell's operator `\|`"),
+        ("vllm serve a/b; --hf-token=SECRET", "--hf-token after the shell's operator `;`"),
+        ("nvidia-smi && vllm serve a/b", "serve after the shell's operator `&&`"),
+        ("vllm serve a/b &\n -tp 2", "-tp after the shell's operator `&`"),
+        ("--served-model-name chat <NAME> other", "`<` that is no redirection"),
+        ("vllm serve a/b > --seed 1", "`>` that is no redirection"),
+        ('--served-model-name "${NAME:-chat}"', r"the variable \$NAME in --served-model-name"),
+        ("--served-model-name chat team-$TEAM", r"the variable \$TEAM in --served-model-name"),
+        ("--max-model-len=$LEN", r"the variable \$LEN in --max-model-len"),
+        ("'--max-model-len' '$(LEN)'", "in --max-model-len"),  # As the chart quotes a list.
+        ("--hf-token ${TOKEN:-SECRET}", r"the variable \$TOKEN in --hf-token"),
+        ("--tool-call-parser $PARSER", "in --tool-call-parser"),
+        ("--default-chat-template-kwargs.a $A --default-chat-template-kwargs.b 1", r"the variable \$A"),
+        ('--enforce-eager "$@"', "in --enforce-eager"),
+        ("-tp $(nvidia-smi -L | wc -l)", "an expression .* in -tp"),
+        ("-tp `nproc`", "an expression .* in -tp"),
+        ('--served-model-name "$(basename "a")"', "an expression"),
+        ("vllm serve $HOME/models/small", r"the variable \$HOME in the model"),
+        ('--model "$MODEL"', r"the variable \$MODEL in the model"),
+    ],
+)
+def test_shell_syntax_that_would_take_effect_is_refused(command: str, message: str) -> None:
+    with pytest.raises(StartError, match=message) as raised:
+        paste(command)
+    assert "SECRET" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("written", "value"),
+    [
+        ("'a | b; c > d & $e <f> #g'", "a | b; c > d & $e <f> #g"),
+        ("""'{"$ref": "${A}"}'""", '{"$ref": "${A}"}'),
+        (r'"{\"a\": \"<|b|>\", \"c\": \"\$d\n\"}"', r'{"a": "<|b|>", "c": "$d\n"}'),
+        (r"a\|b\$c#d", "a|b$c#d"),
+        ('"^a.*$"', "^a.*$"),
+        ("'|'", "|"),
+    ],
+)
+def test_quoted_or_escaped_shell_syntax_is_an_ordinary_value(written: str, value: str) -> None:
+    assert shlex.split(paste(f"--hf-overrides {written} -tp 2").vllm_args) == ["--hf-overrides", value, "-tp", "2"]
+
+
+def test_a_variable_is_harmless_where_the_workers_setting_wins() -> None:
+    own = {"model": "Qwen/Qwen3-8B", "tool_call_parser": "hermes"}
+    assert paste("vllm serve $MODELS/Qwen3-8B --tool-call-parser $PARSER", **own).model_dump(include=set(own)) == own
+
+
+def test_a_variable_in_a_config_file_is_refused_if_it_would_take_effect(tmp_path: Path) -> None:
+    (tmp_path / "serve.yaml").write_text("port: ${PORT}\nserved-model-name: [chat, $NAME]")
+    with pytest.raises(StartError, match=r"the variable \$NAME in --served-model-name"):
+        paste(f"--config {tmp_path}/serve.yaml")
+
+
+@pytest.mark.parametrize("model", ["Qwen/Qwen3-8B-Base", "Qwen/Qwen3-8B-FP8@main", "acme/Qwen3-8B", "Qwen/Qwen3-4B"])
+def test_a_command_for_another_hub_id_is_refused(model: str) -> None:
+    with pytest.raises(StartError, match=f"the model Qwen/Qwen3-8B, but the worker's model is {model}"):
+        paste("vllm serve Qwen/Qwen3-8B", model=model, served_model_name="qwen3-8b")
+
+
+@pytest.mark.parametrize(
+    ("pasted", "own"),
+    [
+        ("Qwen/Qwen3-8B", "qwen/qwen3-8b@main"),
+        ("Qwen/Qwen3-8B", "/models/Qwen3-8B-v2"),
+        ("Qwen/Qwen3-8B", "s3://models/qwen3-8b-v2"),
+        ("Qwen/Qwen3-8B", "models/qwen3-8b"),
+        ("models/qwen3-8b", "Qwen/Qwen3-8B"),
+        ("/data/Qwen3-8B", "Qwen/Qwen3-8B"),
+    ],
+)
+def test_a_revision_a_folder_or_a_bucket_may_hold_the_commands_model(
+    pasted: str, own: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("models/qwen3-8b").mkdir(parents=True)
+    assert paste(f"vllm serve {pasted}", model=own).model == own
