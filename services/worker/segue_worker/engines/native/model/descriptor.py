@@ -110,7 +110,7 @@ class Descriptor:
         """
         kept = self.windows  # The tokens that each layer keeps in the KV cache, or None for all.
         all_layers_have_windows = None not in kept
-        if all_layers_have_windows and not FAMILIES[self.family].legacy_fingerprint:
+        if all_layers_have_windows and not FAMILIES[self.family].legacy_layout:
             kept = (None, *kept[1:])
         return Layout.from_layers(
             LayerSpec(index, window, self.kv_heads, self.head_dim, dtype) for index, window in enumerate(kept)
@@ -215,11 +215,13 @@ def _rope_by_layer_type(text_config: PreTrainedConfig, family: Family) -> dict[s
 
     # LongRoPE and YaRN derive a missing factor from `max_position_embeddings`, which is not in the fingerprint. Writing
     # the factor out makes the fingerprint depend on it.
-    rope_types_with_implicit_factor = () if family.legacy_fingerprint else ("longrope", "yarn")
     for rope in by_layer_type.values():
         check_rope(text_config, rope, family)
-        if rope["rope_type"] in rope_types_with_implicit_factor and rope.get("factor") is None:
+        if rope["rope_type"] in ("longrope", "yarn") and rope.get("factor") is None:
             rope["factor"] = text_config.max_position_embeddings / rope["original_max_position_embeddings"]
+        # The fingerprint leaves out nulls, but YaRN reads this one as false, and a missing one as true.
+        if rope["rope_type"] == "yarn" and rope.get("truncate", True) is None:
+            rope["truncate"] = False
     return by_layer_type
 
 

@@ -27,9 +27,8 @@ class Family:
         rope_types: The accepted kinds of RoPE scaling. "dynamic" is never one, because it depends on the batch.
         partial_rotary: Whether RoPE can be limited to a part of each head.
         extra_fields: Config fields that change the results and have no attribute in `Descriptor`.
-        legacy_fingerprint: Exempts the family from two rules in `descriptor.py`, which would change the fingerprints of
-            its stored KV cache. One rule keeps the first layer's whole history if all layers have windows. The other
-            writes out a YaRN factor that the config leaves implicit.
+        legacy_layout: Exempts the family from keeping the first layer's whole history if all layers have windows
+            (`Descriptor.layout`), which would change the fingerprints of its stored KV cache.
     """
 
     name: str
@@ -38,10 +37,10 @@ class Family:
     rope_types: tuple[str, ...] = ("default", "linear", "llama3", "proportional", "yarn")
     partial_rotary: bool = False
     extra_fields: tuple[str, ...] = ()
-    legacy_fingerprint: bool = False
+    legacy_layout: bool = False
 
 
-_GEMMA3 = Family("gemma3", "layer_types", qk_norm=True, legacy_fingerprint=True)
+_GEMMA3 = Family("gemma3", "layer_types", qk_norm=True, legacy_layout=True)
 _GRANITE4 = Family(
     "granite4",
     "none",
@@ -60,14 +59,14 @@ FAMILIES: Mapping[str, Family] = {
     "gemma3": _GEMMA3,
     "gemma3_text": _GEMMA3,
     "granitemoehybrid": _GRANITE4,  # Dense models have this type too, and only they are supported.
-    "llama": Family("llama", "none", legacy_fingerprint=True),
+    "llama": Family("llama", "none", legacy_layout=True),
     "mistral": Family("mistral", "all"),
     # transformers gives this type to a Mistral config that has `layer_types`.
     "ministral": Family("mistral", "layer_types"),
     "olmo2": Family("olmo2", "none", qk_norm=True),
     "phi3": Family("phi3", "all", rope_types=("default", "longrope"), partial_rotary=True),
     "qwen2": Family("qwen2", "layer_types"),
-    "qwen3": Family("qwen3", "layer_types", qk_norm=True, legacy_fingerprint=True),
+    "qwen3": Family("qwen3", "layer_types", qk_norm=True, legacy_layout=True),
     "qwen3_moe": Family("qwen3_moe", "all", qk_norm=True, extra_fields=_EXPERT_FIELDS),
     "smollm3": Family("smollm3", "layer_types", extra_fields=("no_rope_layers",)),
 }

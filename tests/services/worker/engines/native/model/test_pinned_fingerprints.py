@@ -33,7 +33,12 @@ PINNED = [
     ("qwen3", WINDOW, "5b1518914c066d1e"),
     ("qwen3", WINDOW | {"sliding_window": 65536}, "0bda1551943c6261"),
     ("qwen3", {"rope_scaling": YARN}, "752afa10b7b11d19"),
-    ("qwen3", {"rope_scaling": YARN | {"factor": None}}, "3570b0823c2e1803"),
+    ("qwen3", {"rope_scaling": YARN | {"factor": None}}, "752afa10b7b11d19"),  # Its context implies the factor 4.
+    ("llama", {"rope_scaling": YARN}, "59e9cc3ed12490cc"),
+    ("llama", {"rope_scaling": YARN | {"truncate": False, "attention_factor": None}}, "074cb29544e8ed7a"),
+    ("llama", {"rope_scaling": LINEAR}, "cfc8427618ac0c3a"),
+    ("gemma3_text", {"rope_scaling": YARN | {"rope_type": "yarn"}}, "dbeff617dbbff4b8"),
+    ("qwen2", {"rope_scaling": YARN | {"factor": None}}, "03481ebefae1f38e"),
     ("gemma3_text", {"sliding_window": 512, "final_logit_softcapping": 30.0}, "3147c28e46eb21de"),
     ("gemma3", {"text_config": SHAPE | {"rope_scaling": LINEAR, "sliding_window": 1024}}, "5af44bd2a6c3fef1"),
     ("granitemoehybrid", GRANITE | {"attention_multiplier": 0.125, "logits_scaling": 4}, "c5144caea4737016"),
@@ -51,8 +56,41 @@ PINNED = [
 ]
 
 
+def fingerprint_of(folder: Path, model_type: str, fields: dict[str, Any]) -> str:
+    (folder / "config.json").write_text(json.dumps({"model_type": model_type} | SHAPE | fields))
+    descriptor, variant = inspect(folder, "cpu")
+    return fingerprint("00" * 32, descriptor.arch(), descriptor.layout(variant.dtype), variant)[:16]
+
+
 @pytest.mark.parametrize(("model_type", "fields", "expected"), PINNED)
 def test_a_config_keeps_its_fingerprint(tmp_path: Path, model_type: str, fields: dict[str, Any], expected: str) -> None:
-    (tmp_path / "config.json").write_text(json.dumps({"model_type": model_type} | SHAPE | fields))
-    descriptor, variant = inspect(tmp_path, "cpu")
-    assert fingerprint("00" * 32, descriptor.arch(), descriptor.layout(variant.dtype), variant)[:16] == expected
+    assert fingerprint_of(tmp_path, model_type, fields) == expected
+
+
+@pytest.mark.parametrize("model_type", ["llama", "qwen3", "gemma3_text", "qwen2", "mistral", "olmo2"])
+@pytest.mark.parametrize(
+    ("rope", "context_matters"),
+    [
+        ({"rope_type": "yarn", "factor": None, "original_max_position_embeddings": 1024}, True),
+        ({"rope_type": "yarn", "factor": 4.0}, True),
+        ({"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 1024}, False),
+        (LLAMA3, False),
+        (LINEAR, False),
+    ],
+)
+def test_the_context_changes_the_fingerprint_only_if_rope_is_derived_from_it(
+    tmp_path: Path, model_type: str, rope: dict[str, Any], context_matters: bool
+) -> None:
+    short, long = (
+        fingerprint_of(tmp_path, model_type, {"rope_scaling": rope, "max_position_embeddings": context})
+        for context in (8192, 16384)
+    )
+    assert (short != long) == context_matters
+
+
+def test_a_null_that_changes_yarn_changes_the_fingerprint(tmp_path: Path) -> None:
+    missing, null, false = (
+        fingerprint_of(tmp_path, "qwen3", {"rope_scaling": YARN | change})
+        for change in ({}, {"truncate": None}, {"truncate": False})
+    )
+    assert missing != null == false
