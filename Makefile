@@ -37,7 +37,7 @@ Build
   protos, docs, manifests, lock, recording
                      Regenerate the gRPC code, docs/settings.md, the chart's files,
                      requirements.lock, or the README's animation.
-  setup, clean       Install everything into .venv, or delete all that make has created.
+  setup, clean       Install everything into .venv, or delete the environments and builds, but not .segue.
 Six suites (make test-release runs them all and resumes; ARGS=SUITE runs one), and their targets
   ci                 lint, site, test, test-slow
   vllm               test-vllm, test-paper-gpu
@@ -227,7 +227,8 @@ stored-state: setup
 		"$(CURDIR)/$(BIN)/python" "$(CURDIR)/tests/docs/public_names.py" "$(CURDIR)/tests/docs/released_names/$(COMMIT).txt" && \
 		"$(CURDIR)/$(BIN)/python" "$(STORED_STATE)/write.py" "$(STORED_STATE)/$(COMMIT).tar.xz"
 
-# Delete the environments, caches, reports and the local cluster's state.
+# Delete the environments, the tools' caches and the reports. .segue stays, because it has keys and stored responses.
 clean:
-	@rm -rf .venv .venvs .venv-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache reports .segue
+	@rm -rf .venv .venvs .venv-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache reports
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
+	@if [ -d .segue ]; then echo "kept .segue, with the cluster's keys, stored responses and KV cache (docs/install.md#uninstall)"; fi

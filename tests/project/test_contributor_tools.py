@@ -1,8 +1,10 @@
-"""The GitHub workflows, the pre-commit hooks and the lock file."""
+"""The GitHub workflows, the pre-commit hooks, the lock file and `make clean`."""
 
 from __future__ import annotations
 
+import shutil
 import sys
+from pathlib import Path
 
 from packaging.requirements import Requirement
 
@@ -36,3 +38,18 @@ def test_the_lock_pins_versions_only_and_covers_cuda() -> None:
     assert {"triton", "nvidia-cublas"} <= cuda.keys()
     for name, marker in cuda.items():
         assert marker is not None and not marker.evaluate({"sys_platform": "darwin"}), name
+
+
+async def test_make_clean_keeps_keys_and_stored_responses(tmp_path: Path) -> None:
+    makefile = shutil.copy(REPO_ROOT / "Makefile", tmp_path)
+    kept = [".segue/keys.toml", ".segue/api.key", ".segue/tenant.secret", ".segue/etcd/db", ".segue/s3/response"]
+    kept += ["keys.toml", "segue-secrets/api-key"]
+    deleted = [".venv/bin/python", ".venvs/sdks/bin/python", "build/site", "libs/__pycache__/a.pyc"]
+    for name in kept + deleted:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+
+    command = ["make", "--file", str(makefile), "--include-dir", str(REPO_ROOT), "clean"]
+    result = await run_command(command, TIMEOUT_S, cwd=tmp_path)
+    assert result.code == 0 and "kept .segue" in result.stdout, result.output
+    assert [name for name in kept + deleted if (tmp_path / name).exists()] == kept
