@@ -58,12 +58,11 @@ from benchmarks.support.measured_system import TIMEOUT_S, Cost, System
 from benchmarks.support.report import progress, save_report, spread
 from benchmarks.support.servers import log_file
 from benchmarks.support.vllm_api_server import run_vllm
-from segue.secrets.certificates import Authority
-from segue.service.access import Role
 from segue.service.malloc import TRANSFER_BUFFER_BYTES, keep_freed_memory
 from segue_cli.demo.scenario import demo_text
 from segue_cli.embedded.cluster import ClusterSpec
 from segue_cli.embedded.models import SMALL_MODEL
+from segue_cli.embedded.tls import issue_certificates
 from tests.support.otlp import otlp_receiver
 from tests.support.vision_models import VISION_FAMILIES
 
@@ -195,9 +194,7 @@ async def start(name: str, state: Path) -> AsyncIterator[System]:
         if name == "segue-tls":
             tls_dir = state.with_name("tls")
             spec = replace(spec, tls_dir=tls_dir)
-            authority = Authority.create()
-            for role in Role:
-                authority.issue_role(role).write(tls_dir / role)
+            issue_certificates(tls_dir)
         if name == "segue-traced":
             collector = await stack.enter_async_context(otlp_receiver())
             spec = replace(spec, otlp_endpoint=collector.endpoint)

@@ -125,7 +125,7 @@ class ClusterSpec:
         router_settings: Further router settings by name.
         ingress_settings: Further ingress settings by name.
         restart: Whether crashed processes are restarted.
-        tls_dir: Enables mutual TLS. `issue_certificates` fills it. Without its folder for etcd, etcd has no TLS.
+        tls_dir: Enables mutual TLS, for etcd too. `issue_certificates` fills it.
     """
 
     state: Path
@@ -167,7 +167,7 @@ class ClusterSpec:
 
     @property
     def etcd_certificate(self) -> Path | None:
-        return self.tls_dir / ETCD_FOLDER if self.tls_dir and (self.tls_dir / ETCD_FOLDER).is_dir() else None
+        return self.tls_dir / ETCD_FOLDER if self.tls_dir else None
 
 
 @dataclass(eq=False)

@@ -22,7 +22,11 @@ def issue_certificates(tls_dir: Path) -> None:
     authority = Authority.create()
     for role in Role:
         authority.issue_role(role, AUTHORITY_LIFETIME).write(tls_dir / role)
-    # etcd admits every certificate of the CA that it trusts, so it needs a CA of its own.
+    issue_etcd_certificate(tls_dir)
+
+
+def issue_etcd_certificate(tls_dir: Path) -> None:
+    """Write etcd's folder. etcd admits every certificate of the CA that it trusts, so it has a CA of its own."""
     Authority.create("Segue etcd CA").issue("etcd", [LOOPBACK], AUTHORITY_LIFETIME).write(tls_dir / ETCD_FOLDER)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -9,6 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from segue_cli.__main__ import app
+from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.services import ServiceAddress
 
 ALL_IPV4 = "0.0.0.0"
@@ -81,3 +83,11 @@ def test_local_clients_get_an_address_that_they_can_dial(host: str, local: str) 
     address = ServiceAddress.allocate(80, host)
     assert address.local_target == local
     assert address.metrics.startswith("127.0.0.1:")
+
+
+def test_etcd_requires_certificates_even_if_their_folder_is_missing(serve: AsyncMock) -> None:
+    assert CliRunner().invoke(app, ["up", "--echo", "--host", "127.0.0.1"]).exit_code == 0
+    spec = serve.await_args_list[0].args[0]
+    shutil.rmtree(".segue/tls/etcd")
+    argv = EtcdServer.in_dir(spec.state / "etcd", spec.etcd_certificate).spec().argv
+    assert "--client-cert-auth" in argv and "http://" not in " ".join(argv)
