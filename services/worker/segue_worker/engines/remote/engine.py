@@ -69,6 +69,7 @@ from segue_worker.engines.remote.completions import (
     request_body,
 )
 from segue_worker.engines.remote.health import HealthMonitor
+from segue_worker.engines.remote.kinds.base import CacheCounters
 from segue_worker.engines.remote.model_list import ModelListMonitor
 from segue_worker.engines.remote.prefixes import DEFAULT_CHUNKS, RecentPrefixes
 from segue_worker.engines.remote.ranks import Job, Rank, Ranks
@@ -163,13 +164,22 @@ class RemoteEngine:
         self._model_list.start()
 
     async def warm_up(self) -> None:
-        """Measure a first prefill rate and decode step. Every rank takes part, so that a hung rank fails startup."""
+        """Measure a first prefill rate and decode step, and check that the server's cache honours salts.
+
+        Every rank takes part, so that a hung rank fails startup.
+        """
+        needs_counters = not self._server.capabilities.reports_cached_tokens and not self._may_share_cache
+        counters_before = await self._read_cache_counters() if needs_counters else None
+
         self._costs.warming_up = True
         cached_tokens = 0
         for rank in self._ranks.all:
             for _ in range(_WARMUP_RUNS):
                 cached_tokens += await self._client.wait_for_room(partial(self._time_test_prompt, rank))
         self._costs.warming_up = False
+
+        if needs_counters:
+            cached_tokens += await self._count_test_hits(counters_before)
 
         # The test prompts have the same tokens but different salts, so any cache hit has crossed a salt.
         self._lacks_isolation = cached_tokens > 0 and not self._may_share_cache
@@ -179,6 +189,32 @@ class RemoteEngine:
                 url=self._client.url,
                 remedy=_ISOLATION_REMEDY,
             )
+
+    async def _read_cache_counters(self) -> CacheCounters | None:
+        try:
+            return await self._client.kind.cache_counters(self._client.get)
+        except ServerError:
+            return None
+
+    async def _count_test_hits(self, before: CacheCounters | None) -> int:
+        """Return the test prompts' cached tokens by the server's counters. If they do not tell, warn and return 0."""
+        after = await self._read_cache_counters()
+        test_prompt = build_test_prompt(self._info.model.max_context, self._info.model.vocab_size)
+        test_tokens = len(test_prompt.tokens) * _WARMUP_RUNS * len(self._ranks.all)
+
+        if before is None or after is None or after.queries - before.queries < test_tokens:
+            reason = "no metric of its prefix cache has counted the test prompts"
+        elif after.hits != before.hits and after.queries - before.queries > test_tokens:
+            reason = "its metrics cannot tell the test's cache hits from those of other clients"
+        else:
+            return after.hits - before.hits
+        kind = self._client.kind
+        log.warning(
+            f"the isolation of tenants is unverified, because the server reports no cached tokens, and {reason}",
+            url=self._client.url,
+            remedy=f"start {kind.name} with {kind.cached_tokens_flag}",
+        )
+        return 0
 
     async def _time_test_prompt(self, rank: Rank) -> int:
         """Time one answer to a prompt with a random salt, and return the cached tokens that the server reports."""

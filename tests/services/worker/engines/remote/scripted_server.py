@@ -49,9 +49,10 @@ class Call:
         # U+2028 is a line break to `str.splitlines`, and vLLM does not escape it.
         self.event({"choices": [{"text": "\u2028", "token_ids": tokens, "finish_reason": finish_reason, **fields}]})
 
-    def finish(self, *tokens: int, reason: str = "length", cached_tokens: int = 0, **fields: object) -> None:
+    def finish(self, *tokens: int, reason: str = "length", cached_tokens: int | None = 0, **fields: object) -> None:
         self.tokens(*tokens, finish_reason=reason, **fields)
-        self.event({"choices": [], "usage": {"prompt_tokens_details": {"cached_tokens": cached_tokens}}})
+        details = None if cached_tokens is None else {"cached_tokens": cached_tokens}
+        self.event({"choices": [], "usage": {"prompt_tokens_details": details}})
         self.event("[DONE]")
         self.writer.close()
 
@@ -150,7 +151,7 @@ class ScriptedServer:
         pages = {
             "/v1/models": {"data": [{"id": "served", "root": self.root, "max_model_len": self.max_context}, *adapters]},
             "/version": {"version": self.version},
-            "/metrics": 'vllm:cache_config_info{enable_prefix_caching="True",kv_cache_size_tokens="1024"} 1.0',
+            "/metrics": self._metrics(),
         }
         if self.key and headers.get("authorization") != f"Bearer {self.key}":
             call.respond(401, "")
@@ -181,7 +182,10 @@ class ScriptedServer:
         else:
             call.respond(400, error)
 
-    def _cached_tokens(self, call: Call) -> int:
+    def _metrics(self) -> str:
+        return 'vllm:cache_config_info{enable_prefix_caching="True",kv_cache_size_tokens="1024"} 1.0'
+
+    def _cached_tokens(self, call: Call) -> int | None:
         return 0
 
     def _answer(self, body: dict[str, Any], position: int) -> Sequence[int]:

@@ -6,6 +6,7 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import pytest
 from tokenizers import Tokenizer
@@ -116,7 +117,7 @@ class CachingServer(ScriptedServer):
     honours_salts: bool = True
     seen: set[tuple[str, str]] = field(default_factory=set)
 
-    def _cached_tokens(self, call: Call) -> int:
+    def _cached_tokens(self, call: Call) -> int | None:
         key = (call.body.get("cache_salt", "") if self.honours_salts else "", str(call.body["prompt"]))
         is_hit = key in self.seen
         self.seen.add(key)
@@ -154,3 +155,57 @@ async def test_a_cache_that_ignores_salts_serves_only_a_lone_tenant_without_a_sa
         assert driver.engine.stats().lacks_isolation == (not honours_salts and not settings)
     assert (len(caching.seen) > prompts_before) == is_served
     assert (ended.invalid and "share_engine_cache" in ended.error) == (not is_served)
+
+
+@dataclass
+class CountingServer(CachingServer):
+    """Reports no cached tokens, like a stock vLLM, and counts its hits in the metrics of `cache`, if it has one."""
+
+    cache: str | None = "prefix_cache"
+    other_queries: int = 0  # What other clients add to the counters during each request.
+    other_hits: int = 0
+    queries: int = 10**7
+    hits: int = 10**6
+
+    def _cached_tokens(self, call: Call) -> None:
+        self.queries += len(call.body["prompt"]) + self.other_queries
+        self.hits += (super()._cached_tokens(call) or 0) + self.other_hits
+
+    def _metrics(self) -> str:
+        if self.cache is None:
+            return ""
+        counters = {"prefix_cache_queries": 0, "prefix_cache_hits": 0}
+        counters |= {f"{self.cache}_queries": self.queries, f"{self.cache}_hits": self.hits}
+        return "".join(
+            f'vllm:{name}_total{{engine="{rank}",model_name="served"}} {value / 2:.10e}\n'
+            for name, value in counters.items()
+            for rank in range(2)
+        )
+
+
+@pytest.mark.parametrize(
+    ("fields", "settings", "warning"),
+    [
+        ({}, {}, None),
+        ({"other_queries": 100}, {}, None),
+        ({"honours_salts": False}, {}, "ignores cache_salt"),
+        ({"honours_salts": False, "ranks": 2}, {}, "ignores cache_salt"),
+        ({"honours_salts": False, "cache": "external_prefix_cache"}, {}, "ignores cache_salt"),
+        ({"other_queries": 100, "other_hits": 64}, {}, "is unverified"),
+        ({"cache": None}, {}, "is unverified"),
+        ({"cache": "another_cache", "honours_salts": False}, {}, "is unverified"),
+        ({"cache": None}, {"share_engine_cache": True}, None),
+    ],
+)
+async def test_without_cached_tokens_the_metrics_decide_or_isolation_is_unverified(
+    server: ScriptedServer,
+    caplog: pytest.LogCaptureFixture,
+    fields: dict[str, Any],
+    settings: dict[str, bool],
+    warning: str | None,
+) -> None:
+    counting = CountingServer(server.tokenizer, server.root, **fields)
+    async with listening(counting), driving(counting, **settings) as driver:
+        assert driver.engine.stats().lacks_isolation == (warning == "ignores cache_salt")
+    logged = [text for text in ("ignores cache_salt", "is unverified") if text in caplog.text]
+    assert logged == ([warning] if warning else [])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
+from typing import NamedTuple
 
 import httpx2
 
@@ -16,6 +17,13 @@ from segue_worker.engines.remote.completions import Json, ServerError
 
 Get = Callable[[str], Awaitable[httpx2.Response]]
 """Requests a path from the server. It raises `ServerError` if there is no response."""
+
+
+class CacheCounters(NamedTuple):
+    """The prompt tokens of all clients that a server has looked up in its caches, and those that it has found."""
+
+    queries: int
+    hits: int
 
 
 class ServerKind(ABC):
@@ -55,6 +63,10 @@ class ServerKind(ABC):
     @abstractmethod
     async def cache_tokens(self, get: Get) -> int | None:
         """Return the size of each rank's prefix cache in tokens, or None if the server does not report it."""
+
+    async def cache_counters(self, get: Get) -> CacheCounters | None:
+        """Return the counters of the server's prefix cache and external caches, or None if it does not report them."""
+        return None
 
     @abstractmethod
     def health_error(self, problem: str) -> ServerError:

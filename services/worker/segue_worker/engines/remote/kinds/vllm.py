@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from segue_worker.engines.remote.completions import EngineError, Json, ServerError
-from segue_worker.engines.remote.kinds.base import Get, ServerKind
+from segue_worker.engines.remote.kinds.base import CacheCounters, Get, ServerKind
 
 _RUST_UNKNOWN_RANK = re.compile(r"rank (\d+) is not connected to this frontend; connected ranks: \[([\d, ]*)\]")
 
@@ -40,6 +40,24 @@ class Vllm(ServerKind):
             return 0
         size = config.get("kv_cache_size_tokens", "")
         return int(size) if size.isdecimal() else None
+
+    async def cache_counters(self, get: Get) -> CacheCounters | None:
+        """Read the Prometheus counters, which `--disable-log-stats` removes."""
+        metrics = (await get("/metrics")).text
+
+        def total(name: str) -> int | None:
+            values = re.findall(rf"(?m)^vllm:{name}_total(?:\{{.*\}})? (\d[\d.]*(?:e\+?\d+)?)", metrics)
+            return round(sum(map(float, values))) if values else None
+
+        queries = total("prefix_cache_queries")
+        hits = total("prefix_cache_hits")
+        if queries is None or hits is None:
+            return None
+        # A KV connector is asked for the tokens that the prefix cache lacks, which are all if that cache is off.
+        return CacheCounters(
+            queries=max(queries, total("external_prefix_cache_queries") or 0),
+            hits=hits + (total("external_prefix_cache_hits") or 0),
+        )
 
     def health_error(self, problem: str) -> ServerError:
         return EngineError(problem)
