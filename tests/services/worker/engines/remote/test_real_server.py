@@ -294,13 +294,14 @@ async def test_a_full_server_ends_jobs_as_full_and_delays_a_workers_start(
             assert second.describe() == driver.info
 
 
+@pytest.mark.parametrize("reports_hits", [True, False], ids=["by usage", "by metrics"])
 @pytest.mark.parametrize("has_connector", [False, True])
 async def test_a_kv_connector_that_ignores_salts_is_reported(
-    has_connector: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    has_connector: bool, reports_hits: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     storage = {"shared_storage_path": str(tmp_path / "kv")}
     connector = {"kv_connector": "ExampleConnector", "kv_role": "kv_both", "kv_connector_extra_config": storage}
-    arguments = [Vllm.cached_tokens_flag]
+    arguments = [Vllm.cached_tokens_flag] if reports_hits else []
     if has_connector:
         arguments.append(f"--kv-transfer-config={json.dumps(connector)}")
     async with vllm_servers(VLLM_032_V1, write_random_model(tmp_path / "model"), 1, *arguments, sink=print) as (
@@ -310,6 +311,7 @@ async def test_a_kv_connector_that_ignores_salts_is_reported(
         async with aclosing(await load_remote_engine(settings)) as remote:
             await remote.warm_up()
     assert ("ignores cache_salt" in caplog.text) == has_connector
+    assert "is unverified" not in caplog.text
 
 
 async def test_a_burst_of_sampled_requests_does_not_crash_the_v1_runner(tmp_path: Path) -> None:
