@@ -41,6 +41,7 @@ _REVISION = 2  # Raise this when a change in Segue alters the bytes that are sto
 _SAFETENSORS_LOADERS = ("auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "mistral", "runai_streamer")
 # These config fields only record where a model came from, so the fingerprint leaves them out.
 _PROVENANCE_FIELDS = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
+_LLAMA4_TUNING_CONTEXT = 32_768
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -295,7 +296,13 @@ def _rope_limits(model: ModelProperties) -> list[tuple[str, int]]:
 
 def _architecture(model: ModelProperties) -> dict[str, JsonValue]:
     """Describe the computation. Any field may matter to a family that Segue does not know, so all are included."""
-    patterns = ("*quant*config.json", "*.py") if model.remote_code else ("*quant*config.json",)
+    patterns = ["*quant*config.json", "*.py"] if model.remote_code else ["*quant*config.json"]
+    limits = [limit for _, limit in _rope_limits(model)]
+    if model.config.get("model_type") == "llama4":
+        # vLLM tunes its attention's temperature by the generation config, or else by the context limit. It records
+        # that only in a copy of the config.
+        patterns.append("generation_config.json")
+        limits.append(_LLAMA4_TUNING_CONTEXT)
     files = [file for pattern in patterns for file in model.folder.glob(pattern)]
     draft = model.draft
     return {
@@ -306,9 +313,7 @@ def _architecture(model: ModelProperties) -> dict[str, JsonValue]:
         "draft": [draft.dtype, draft.quantization, _architecture(draft)] if draft else None,
         # vLLM chooses LongRoPE's factors by whether the context limit exceeds the RoPE's own. Only that comparison is
         # hashed, so that workers with different context limits can otherwise share KV cache.
-        "extended_rope": [
-            "auto" if model.auto_max_model_len else model.max_model_len > limit for _, limit in _rope_limits(model)
-        ],
+        "extended_rope": ["auto" if model.auto_max_model_len else model.max_model_len > limit for limit in limits],
     }
 
 

@@ -166,3 +166,15 @@ def test_the_fingerprint_ignores_paths_addresses_and_the_context_limit(folder: P
         for path in (folder, moved)
     )
     assert fingerprint(folder, config=here) == fingerprint(moved, config=there, max_model_len=100)
+
+
+@pytest.mark.parametrize(("model_type", "expected"), [("llama4", 4), ("llama", 1)])
+def test_only_llama_4_depends_on_a_long_context_and_the_generation_config(
+    folder: Path, model_type: str, expected: int
+) -> None:
+    config = {"model_type": model_type}
+    found = {fingerprint(folder, config=config, max_model_len=tokens) for tokens in (8192, 32_768, 32_769, 65_536)}
+    found.add(fingerprint(folder, config=config, auto_max_model_len=True))
+    (folder / "generation_config.json").write_text('{"attn_temperature_tuning": true}')
+    found.add(fingerprint(folder, config=config))
+    assert len(found) == expected
