@@ -46,6 +46,9 @@ _SCALARS = {
     "null": "/null|None/",
 }
 _BRACKETS = {"array": '"["', "object": '"{"'}
+# llguidance sees at once that nothing matches the negation of this. The negation of `TEXT` matches invalid UTF-8, and
+# proving that a free string has none exceeds llguidance's limits in the middle of an answer.
+_ANY_BYTES = r"(~/[^\s\S]/)"
 
 
 def tool_arguments(lark: LarkBuilder, notation: JsonArguments | TaggedArguments, source: JsonSchema) -> str:
@@ -158,8 +161,8 @@ class _TaggedGrammar:
         lexer would go on reading `[1` as that string, and no array could be generated.
         """
         # A scalar is excluded alone, and also with the first character of the tail and any text after it.
-        others = [f"{_SCALARS[name]} ({quote(tail[0])} TEXT)?" for name in sorted(types & _SCALARS.keys())]
-        others += [f"{_BRACKETS[name]} TEXT" for name in sorted(types & _BRACKETS.keys())]
+        others = [f"{_SCALARS[name]} ({quote(tail[0])} {_ANY_BYTES})?" for name in sorted(types & _SCALARS.keys())]
+        others += [f"{_BRACKETS[name]} {_ANY_BYTES}" for name in sorted(types & _BRACKETS.keys())]
         if not others:
             return terminal
         excluded = self._lark.terminal(" | ".join(others))
