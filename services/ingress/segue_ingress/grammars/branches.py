@@ -21,7 +21,7 @@ from segue_ingress.parsing.value_types import resolve, type_of
 
 _TYPES = ("string", "number", "boolean", "null", "array", "object")
 # A branch's schemas lack these keywords, which only combine, hold, name or configure schemas.
-_NESTING_KEYWORDS = {"$ref", "allOf", "anyOf", "oneOf", "$defs", "definitions", "x-guidance", "$id", "id", "$anchor"}
+_NESTING_KEYWORDS = {"$ref", "allOf", "anyOf", "oneOf", "$defs", "definitions", "x-guidance", "$anchor"}
 _SCALAR_KEYWORDS = {
     "string": {"pattern", "format", "minLength", "maxLength"},
     "number": {"type", "minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf"},
@@ -171,10 +171,15 @@ def resolve_to_object(reference: str, root: Json) -> Json:
     if reference == "#" or reference.startswith("#/"):
         target = resolve(reference, root)
     else:
-        target = next((node for node in subschemas(root) if node.get("$anchor") == reference[1:]), None)
+        target = next((node for node in subschemas(root) if _has_anchor(node, reference)), None)
     if not isinstance(target, dict | bool):
         raise ValueError(f"the $ref {reference!r} does not point to a schema")
     return target if isinstance(target, dict) else {"allOf": [target]}
+
+
+def _has_anchor(node: Json, reference: str) -> bool:
+    """Return whether a reference such as "#name" names a node, which need not have been standardized."""
+    return node.get("$anchor") == reference[1:] or reference in (node.get("$id"), node.get("id"))
 
 
 def _without(schema: Json, keywords: set[str]) -> Json:

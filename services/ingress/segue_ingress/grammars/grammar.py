@@ -17,8 +17,8 @@ This is the grammar that demands Hermes calls of a tool `weather`, in llguidance
 
 The functions here return expressions, which are the right-hand sides of such lines. A `LarkBuilder` collects the lines.
 
-Only syntax that llguidance 1.7 understands is used, because vLLM pins that version. A client's own grammar is a
-separate subgrammar, so that its rule names cannot collide with others.
+Only syntax that llguidance 1.7 understands is used, because remote servers have that version. A client's own grammar is
+a separate subgrammar, so that its rule names cannot collide with others.
 """
 
 from __future__ import annotations

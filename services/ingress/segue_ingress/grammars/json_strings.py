@@ -2,7 +2,7 @@ r"""Terminals for JSON strings, with their quotes and with every escape that JSO
 
 llguidance's own strings lack `\/`, and let a `\u` escape end only as a control character. A model that begins
 `Z\u00fcrich` would be made to write `Z\u0000rich`. Its option to allow every `\u` escape is missing from version 1.7,
-which vLLM pins. Only strings with a pattern or a format are therefore left to it (`schemas.json_grammar`).
+which remote servers have. Only strings with a pattern or a format are therefore left to it (`schemas.json_grammar`).
 
 A surrogate must be half of a pair, because it is no character otherwise, and many parsers refuse it.
 """

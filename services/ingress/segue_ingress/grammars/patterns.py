@@ -8,9 +8,12 @@ from collections.abc import Mapping
 
 from llguidance import LLMatcher, regex_to_lark
 
-# An escape, a character class, or a brace that begins no quantifier.
-_PATTERN_PART = re.compile(r"\\[pPxu]\{\w*|\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]\\])*\]|\{(?![\d,])")
+# An escape, a character class, a dot, or a brace that begins no quantifier.
+_PATTERN_PART = re.compile(r"\\[pPxu]\{\w*|\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]\\])*\]|\.|\{(?![\d,])")
 _RUST_SPELLINGS = {"{": r"\{", "[^]": r"[\s\S]", r"\Z": "$", r"\<": "<", r"\>": ">"}
+_NOT_LINE_BREAK = r"[^\n\r\u2028\u2029]"  # JavaScript's dot. Rust's lacks only `\n`.
+_DOT_ALL_FLAG = re.compile(r"\(\?[a-zA-Z]*s")  # As in `(?s)` or `(?is:...)`.
+_LOOKAROUND = re.compile(r"(?<!\\)\(\?<?[=!]")  # `(?=`, `(?!`, `(?<=` or `(?<!`
 _BRACKET_IN_CLASS = re.compile(r"(\\.|\[:\w+:\])|\[")  # Group 1 is an escape or a class such as `[:alpha:]`.
 
 # In Rust's syntax, a class, which may have classes in it, or a Unicode property.
@@ -22,8 +25,19 @@ _MENTIONS_CONTROL = re.compile(rf"[{_CONTROL}]|\\[avxu]")
 
 
 def to_rust(pattern: str) -> str:
-    """Translate a JavaScript or Python pattern into the syntax of Rust, in which llguidance is written."""
-    return _PATTERN_PART.sub(_translate_part, pattern)
+    r"""Translate a JavaScript or Python pattern into the syntax of Rust, in which llguidance is written.
+
+    >>> print(to_rust(r"^{.[.]\Z"))
+    ^\{[^\n\r\u2028\u2029][.]$
+    """
+    # A pattern with the flag `s` chooses for itself what its dots match.
+    dot = "." if _DOT_ALL_FLAG.search(pattern) else _NOT_LINE_BREAK
+    return _PATTERN_PART.sub(lambda part: dot if part[0] == "." else _translate_part(part), pattern)
+
+
+def has_lookaround(pattern: str) -> bool:
+    """Return whether a pattern looks ahead or behind, which llguidance cannot do."""
+    return _LOOKAROUND.search(pattern) is not None
 
 
 def containing_match(pattern: str) -> str:

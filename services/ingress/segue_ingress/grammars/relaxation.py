@@ -82,7 +82,7 @@ def relax(schema: Json, compiles: Callable[[Json], bool], compiles_alone: Callab
 
 def _importance(keyword: str, value: object) -> _Importance:
     holds_schemas = isinstance(value, dict) or (keyword in SCHEMAS_OR_LISTS and isinstance(value, list))
-    if holds_schemas or keyword == "$anchor":
+    if holds_schemas or keyword in ("$anchor", "$id", "id"):
         return _Importance.STRUCTURE
     if keyword == "$ref":
         return _Importance.REFERENCE

@@ -23,7 +23,7 @@ from typing import Any
 from urllib.parse import quote
 
 from segue_ingress.conversation.constraints import JsonSchema
-from segue_ingress.grammars.patterns import for_json_string, names_control_character, to_rust
+from segue_ingress.grammars.patterns import for_json_string, has_lookaround, names_control_character, to_rust
 from segue_ingress.grammars.string_formats import STRING_FORMATS
 from segue_ingress.parsing.value_types import alternatives, resolve
 
@@ -38,10 +38,13 @@ ANNOTATIONS = ("$schema", "default", "deprecated", "description", "title", "exam
 
 # Each of these makes a value match a further schema or a fixed value, in addition to the rest of its node.
 _INTERSECTING_KEYWORDS = {"$ref", "allOf", "anyOf", "oneOf", "const", "enum"}
+# Each of these applies a further schema in some cases only. llguidance ignores them, and refuses them if it is strict.
+_CONDITIONAL_KEYWORDS = {"then", "else", "dependentSchemas", "dependentRequired", "dependencies", "contains"}
 _OBJECT_KEYWORDS = {"properties", "patternProperties", "required", "minProperties"}
+_COUNT_KEYWORDS = ("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties")
 _MAX_BOUND = 10**18  # llguidance fails on ranges that reach the limits of int64.
 
-_LOOKAROUND = re.compile(r"(?<!\\)\(\?<?[=!]")  # `(?=`, `(?!`, `(?<=` or `(?<!`
+_ANCHOR_AS_ID = re.compile(r"#[A-Za-z_][\w.-]*", re.ASCII)
 _SHORT_ESCAPES = 'bfnrt\\"'  # The characters that may follow a backslash, apart from "u".
 
 
@@ -93,7 +96,7 @@ def json_grammar(prepared: Json) -> Json:
 def prepare_parameters(source: JsonSchema) -> Json:
     """Like `prepare_schema`, for a tool's arguments. They are an object, which is empty if there are no parameters."""
     schema = prepare_schema(source)
-    if not any(schema.get(keyword) for keyword in _INTERSECTING_KEYWORDS | _OBJECT_KEYWORDS):
+    if not any(schema.get(keyword) for keyword in _INTERSECTING_KEYWORDS | _CONDITIONAL_KEYWORDS | _OBJECT_KEYWORDS):
         schema.setdefault("additionalProperties", False)
     types = schema.get("type", "object")
     if "object" not in (types if isinstance(types, list) else [types]):
@@ -125,6 +128,15 @@ def standardize_in_place(node: Json) -> None:
         node["$ref"] = quote(node["$ref"], safe="#/$%:")
     for annotation in ANNOTATIONS:
         node.pop(annotation, None)
+    # References are resolved only within the whole schema, so an id matters only if it is an anchor, as up to draft 7.
+    for keyword in ("$id", "id"):
+        identifier = node.pop(keyword, None)
+        if isinstance(identifier, str) and _ANCHOR_AS_ID.fullmatch(identifier):
+            node.setdefault("$anchor", identifier.removeprefix("#"))
+    for keyword in _COUNT_KEYWORDS:
+        count = node.get(keyword)
+        if isinstance(count, float) and count.is_integer():  # llguidance 1.7 refuses 20.0.
+            node[keyword] = int(count)
     if str(node.get("format")) not in STRING_FORMATS:
         node.pop("format", None)
     if isinstance(node.get("pattern"), str):
@@ -136,6 +148,11 @@ def standardize_in_place(node: Json) -> None:
             is_exclusive = node.pop(exclusive)
             if is_exclusive and bound in node:
                 node[exclusive] = node.pop(bound)
+
+
+def is_pattern_left_out(node: Json) -> bool:
+    """Return whether the grammar enforces only a standardized node's format, and not its pattern (zod's emails)."""
+    return "format" in node and has_lookaround(str(node.get("pattern")))
 
 
 def _check_one_of(node: Json) -> None:
@@ -181,7 +198,7 @@ def _simplify_in_place(node: Json, root: Json) -> None:
     if node.get("not") == {}:  # zod's `undefined`
         del node["not"]
         node["allOf"] = [False]
-    if "format" in node and _LOOKAROUND.search(str(node.get("pattern"))):  # zod's emails
+    if is_pattern_left_out(node):
         del node["pattern"]
 
     if "type" in node and str(node.get("$ref")).partition("/")[0] == "#":
@@ -198,6 +215,8 @@ def _is_circular(node: Json, root: Json) -> bool:
 
 def _is_intersection(node: Json) -> bool:
     """Return whether a value must match several schemas, each of which may list properties."""
+    if node.keys() & _CONDITIONAL_KEYWORDS:
+        return True
     parts = len(node.keys() & _INTERSECTING_KEYWORDS)
     if node.keys() & _OBJECT_KEYWORDS:
         parts += 1
@@ -213,4 +232,5 @@ def _lists_all_properties(node: Json) -> bool:
         return False
     minimum = node.get("minProperties", 0)
     has_enough = isinstance(minimum, int) and minimum <= len(properties)
-    return has_enough and all(str(name) in properties for name in required)
+    expects_others = node.get("unevaluatedProperties", False) is not False
+    return has_enough and not expects_others and all(str(name) in properties for name in required)

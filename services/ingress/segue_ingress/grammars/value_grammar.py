@@ -35,6 +35,12 @@ from segue_ingress.grammars.string_formats import STRING_FORMATS
 
 _NAME_CHARACTER = r"""[^\s\x00-\x1f<>"':,{}\[\]]"""
 _UNQUOTED_NAME = f"{_NAME_CHARACTER}( ?{_NAME_CHARACTER})*"  # A name that needs no quotes.
+_OPPOSITE_BOUNDS = {
+    "minimum": "maximum",
+    "maximum": "minimum",
+    "exclusiveMinimum": "exclusiveMaximum",
+    "exclusiveMaximum": "exclusiveMinimum",
+}
 
 
 class ValueGrammar:
@@ -79,7 +85,7 @@ class ValueGrammar:
                 items = self._items(branch)
                 return f'"[" {items} "]"' if items else None
             case "number":
-                return self._left_to_llguidance(branch)
+                return self._number(branch)
         return self._lark.terminal(" | ".join(quote(json.dumps(value)) for value in constants(branch)))
 
     def _string(self, branch: Branch) -> str | None:
@@ -92,12 +98,24 @@ class ValueGrammar:
                 values = [value for value in values if is_satisfiable(replace(branch, values=[value]).scalar_schema)]
             return json_strings.one_of(self._lark, values) if values else None
         if has_regex:
-            return self._left_to_llguidance(branch)
+            return self._left_to_llguidance(branch.scalar_schema)
         return json_strings.any_string(self._lark, *length) if length.allows(length.minimum) else None
 
-    def _left_to_llguidance(self, branch: Branch) -> str | None:
-        """Return the rule for a string or a number that llguidance translates."""
+    def _number(self, branch: Branch) -> str | None:
+        """Return the expression for a number."""
         schema = branch.scalar_schema
+        number = self._left_to_llguidance(schema)
+        if number is None or not branch.keyword("multipleOf"):
+            return number
+
+        # In llguidance 1.7, which remote servers have, `multipleOf` matches no sign. Negative multiples therefore get a
+        # second form: a minus, and then the absolute value. That cannot replace the first form, because the greedy
+        # lexer drops the lone minus where another lexeme continues, such as a string or another range in a union.
+        absolute_value = self._left_to_llguidance(_absolute_values_of_negatives(schema))
+        return self._lark.either([number, absolute_value and f'"-" {absolute_value}'])
+
+    def _left_to_llguidance(self, schema: Json) -> str | None:
+        """Return the rule for the `scalar_schema` of a string or a number, which llguidance translates."""
 
         def build() -> str | None:
             return self._lark.subgrammar(json_grammar(schema)) if is_satisfiable(schema) else None
@@ -168,6 +186,26 @@ class ValueGrammar:
             if index >= minimum:
                 expression += "?"
         return expression or '""'
+
+
+def _absolute_values_of_negatives(schema: Json) -> Json:
+    """Given the `scalar_schema` of a number, return the schema of the absolute values of its negative numbers.
+
+    >>> _absolute_values_of_negatives({"allOf": [{"minimum": -720, "maximum": 840, "multipleOf": 15}]})
+    {'allOf': [{'maximum': 720, 'minimum': -840, 'multipleOf': 15}, {'exclusiveMinimum': 0}]}
+    """
+    parts = []
+    for part in schema["allOf"]:
+        mirrored = {}
+        for keyword, argument in part.items():
+            if keyword in _OPPOSITE_BOUNDS:
+                mirrored[_OPPOSITE_BOUNDS[keyword]] = -argument
+            elif keyword == "enum":
+                mirrored[keyword] = [-value for value in argument]
+            else:
+                mirrored[keyword] = argument
+        parts.append(mirrored)
+    return {"allOf": [*parts, {"exclusiveMinimum": 0}]}
 
 
 def constants(branch: Branch) -> Sequence[bool | None]:

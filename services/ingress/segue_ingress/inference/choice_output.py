@@ -14,7 +14,7 @@ from segue.contracts.v1.common_pb2 import PromptLogprobs, TokenLogprobs
 from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.messages import Message, ToolCall
 from segue_ingress.conversation.plan import OutputPlan
-from segue_ingress.grammars.validation import violates
+from segue_ingress.grammars.validation import violated_keyword
 from segue_ingress.inference.events import (
     Delta,
     Finished,
@@ -82,7 +82,7 @@ class ChoiceOutput:
         self._strict_calls = StrictCalls(plan.tools)
         self._has_strict_tools = any(tool.strict for tool in plan.tools.values())
         self._constraint = plan.constraint
-        self._has_invalid_content = False
+        self._keyword_violated_by_content: str | None = None
         self._stop_strings = StopMatcher(request.stop, include_stop=request.include_stop_str_in_output)
         self._ended_by_token = False
         self._content: list[str] = []
@@ -148,7 +148,7 @@ class ChoiceOutput:
         deltas = self._apply_stop_strings(rest) + _as_deltas(self._stop_strings.finish())
         self._record(deltas)
         if isinstance(self._constraint, JsonSchema) and self._constraint.strict:
-            self._has_invalid_content = violates("".join(self._content), self._constraint.schema)
+            self._keyword_violated_by_content = violated_keyword("".join(self._content), self._constraint.schema)
         return deltas
 
     def abort(self) -> list[Delta]:
@@ -162,6 +162,7 @@ class ChoiceOutput:
             finish_reason=self.finish_reason,
             retracted=self._call_incomplete and self._stop_strings.matched is None,
             doubtful=self._strict_calls.retracted or (self._parser.stopped and self._parser.call_incomplete),
+            violated_keyword=self._strict_calls.violated_keyword or self._keyword_violated_by_content,
             stop_reason=self.stop_reason,
             token_ids=self.ids,
             logprobs=self.logprobs,
@@ -197,7 +198,7 @@ class ChoiceOutput:
         if self._stop_strings.matched is not None:
             return "stop"
         reached_limit = not self._ended_by_token and not self._parser.stopped
-        if reached_limit or self._call_incomplete or self._has_invalid_content:
+        if reached_limit or self._call_incomplete or self._keyword_violated_by_content:
             return "length"
         return "tool_calls" if self._calls else "stop"
 

@@ -65,6 +65,7 @@ class Finished:
         retracted: Whether the message ends with such a call, whose arguments then end with a retraction.
         doubtful: Whether the ingress cut that call short, and not a limit. It does so if it cannot tell where an
             argument ends, or if a strict tool's arguments are invalid, so that no client runs the call.
+        violated_keyword: The keyword of JSON Schema that a strict call or strict content has violated, if any.
         stop_reason: The client's stop string or stop token id that ended it, if any.
         token_ids: The generated tokens, up to and including the one that triggered a stop.
         logprobs: One entry per generated token, if requested.
@@ -80,6 +81,7 @@ class Finished:
     finish_reason: FinishReason
     retracted: bool = False
     doubtful: bool = False
+    violated_keyword: str | None = None
     stop_reason: str | int | None
     token_ids: Sequence[int]
     logprobs: Sequence[Logprob]

@@ -28,6 +28,7 @@ from functools import partial
 from prometheus_client import Histogram
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue.service.logs import get_logger
 from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_ingress.conversation.formats import TaggedArguments
 from segue_ingress.conversation.messages import TurnTokens
@@ -66,6 +67,8 @@ _BYTES_PER_PROMPT_MARKUP = 512  # A `PromptMarkup` and its texts.
 _SMALL_TEXT_CHARACTERS = 1 << 12  # Searching this much for markup takes a few milliseconds at worst.
 
 StartCallback = Callable[[int, Started], Awaitable[None]]
+
+log = get_logger(__name__)
 
 
 async def prepare(
@@ -540,7 +543,15 @@ async def _plan_thinking(
 
 
 def count_finished(metrics: RequestMetrics, model: str, finished: Finished) -> None:
-    """Add a choice's tokens and cache hits to the metrics, and its last tool call if that was too ambiguous to run."""
+    """Add a choice's tokens, cache hits and doubtful call to the metrics, and log a violation of a strict schema."""
+    if finished.violated_keyword:  # The schema's names and the output are the user's text, and stay out of the log.
+        log.warning(
+            "output violates its strict schema",
+            request_id=finished.details.get("request_id"),
+            model=model,
+            part="tool call" if finished.doubtful else "content",
+            keyword=finished.violated_keyword,
+        )
     metrics.count_tokens(model, prompt=finished.prompt_tokens, generated=finished.completion_tokens)
     if finished.doubtful:
         metrics.counters.tool_calls_refused += 1

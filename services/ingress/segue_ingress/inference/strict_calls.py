@@ -1,4 +1,4 @@
-"""Retract a call of a strict tool if its arguments do not match the tool's schema.
+"""Retract a call of a strict tool if its arguments are proven to violate the tool's schema.
 
 Arguments are streamed as they arrive. The check comes just before their closing brace, without which no client runs
 the call:
@@ -15,7 +15,7 @@ import re
 from collections.abc import Mapping
 
 from segue_ingress.conversation.constraints import JsonSchema
-from segue_ingress.grammars.validation import violates
+from segue_ingress.grammars.validation import violated_keyword
 from segue_ingress.parsing.deltas import Delta, ToolCallArguments, ToolCallStart
 from segue_ingress.parsing.retraction import retraction
 
@@ -26,13 +26,18 @@ class StrictCalls:
     """Filters the deltas of one choice.
 
     Attributes:
-        retracted: Whether a call has been retracted, which must end the answer.
+        violated_keyword: The keyword of JSON Schema for which a call has been retracted, if one has.
     """
 
     def __init__(self, tools: Mapping[str, JsonSchema]) -> None:
-        self.retracted = False
+        self.violated_keyword: str | None = None
         self._tools = tools
         self._open_call: _OpenCall | None = None  # None outside the arguments of a strict tool.
+
+    @property
+    def retracted(self) -> bool:
+        """Whether a call has been retracted, which must end the answer."""
+        return self.violated_keyword is not None
 
     def check(self, deltas: list[Delta]) -> list[Delta]:
         """Return the deltas, up to and including the retraction of an invalid call."""
@@ -43,7 +48,7 @@ class StrictCalls:
             elif self._open_call and isinstance(delta, ToolCallArguments):
                 replacement = self._open_call.add(delta.text)
                 if replacement is not None:
-                    self.retracted = True
+                    self.violated_keyword = self._open_call.violated_keyword
                     return [*deltas[:position], ToolCallArguments(delta.index, replacement)]
         return deltas
 
@@ -52,6 +57,7 @@ class _OpenCall:
     """Collects a call's arguments, and finds their closing brace."""
 
     def __init__(self, tool: JsonSchema) -> None:
+        self.violated_keyword: str | None = None
         self._schema = tool.schema
         self._pieces: list[str] = []
         self._scanned_pieces = 0
@@ -64,7 +70,8 @@ class _OpenCall:
         if not text.endswith("}") or not self._is_closed():
             return None
         arguments = "".join(self._pieces)
-        if not violates(arguments, self._schema):
+        self.violated_keyword = violated_keyword(arguments, self._schema)
+        if self.violated_keyword is None:
             return None
         return text[:-1] + retraction(arguments[:-1], self._schema)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Iterator
 from functools import cache
 from typing import Any
@@ -14,12 +13,13 @@ from hypothesis import strategies as st
 from llguidance import LLMatcher, LLTokenizer
 
 from segue_ingress.conversation.constraints import ANY_OBJECT, JsonSchema
-from segue_ingress.conversation.formats import CALL_FORMATS, GEMMA4, HERMES, CallFormat
+from segue_ingress.conversation.formats import CALL_FORMATS, GEMMA4, HERMES, QWEN3_CODER, CallFormat
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.grammars.grammar import build_grammar
+from segue_ingress.parsing.value_types import type_of
 from tests.services.ingress.support.child_processes import SharedGrammarCompiler
 from tests.services.ingress.support.tool_schemas import record
-from tests.support.engines import VLLM_PYTHON
+from tests.support.grammar_replay import replay_in_vllms_llguidance
 
 BYTES = LLTokenizer("byte")
 STRING = {"type": "string"}
@@ -134,25 +134,23 @@ async def test_a_pattern_may_name_a_control_character(pattern: str, valid: list[
     assert [text for text in valid + invalid if allows(grammar, HERMES.spell([("f", {"v": text})]))] == valid
 
 
+@pytest.mark.parametrize("value", [None, True, 10, [1], {}], ids=str)
+def test_a_free_string_between_tags_leaves_room_for_another_type(value: object) -> None:
+    """llguidance exceeds its limits only while it computes a mask, and not if it merely consumes the text."""
+    schema = JsonSchema(record(v={"type": ["string", type_of(value)]}), strict=True)
+    grammar = build_grammar(OutputPlan(tools={"f": schema}, forced=True, call_format=QWEN3_CODER))
+    for each in (value, "nullable", "10 m"):
+        assert allows(grammar, QWEN3_CODER.spell([("f", {"v": each})]))
+
+
 def test_a_pattern_lets_no_escape_begin_that_could_end_only_as_a_control_character() -> None:
     matcher = _matcher(content_grammar(STRING | {"pattern": "^Z"})).deep_copy()
     assert matcher.consume_tokens(list(b'"Z\\')) and not matcher.compute_logit_bias()[ord("u")]
 
 
-_REPLAY = """
-import json, sys
-from llguidance import LLMatcher, LLTokenizer
-for grammar, text, expected in json.load(sys.stdin):
-    matcher = LLMatcher(LLTokenizer("byte"), grammar, log_level=0)
-    assert not matcher.get_error(), matcher.get_error()
-    is_unmasked = all(matcher.compute_logit_bias()[byte] and matcher.consume_token(byte) for byte in text.encode())
-    assert (is_unmasked and matcher.is_accepting()) == expected, (grammar, text)
-"""
-
-
 @pytest.mark.vllm
 def test_the_llguidance_of_vllm_allows_the_same_strings() -> None:
-    """It gets each grammar as the vLLM engine passes it, and as the remote engine sends it."""
+    """It gets each grammar as the remote engine sends it, and as a host that cannot import the worker's passes it."""
     to_lark = pytest.importorskip("segue_worker.engines.remote.lark").to_lark
     file_name = STRING | {"pattern": r'^[^<>:"/\\|?*]+$'}
     answers = [(schema, answer % ESCAPES, True) for schema, answer in PLACES.values()]
@@ -161,4 +159,4 @@ def test_the_llguidance_of_vllm_allows_the_same_strings() -> None:
     for schema, text, expected in answers:
         grammar = content_grammar(schema)
         cases += [(grammar, text, expected), (to_lark(grammar, stop_token_ids=[256]), text, expected)]
-    subprocess.run([VLLM_PYTHON, "-c", _REPLAY], input=json.dumps(cases), text=True, check=True, timeout=120)
+    replay_in_vllms_llguidance(cases)

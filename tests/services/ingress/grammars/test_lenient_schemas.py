@@ -90,6 +90,11 @@ async def test_a_keyword_that_fails_only_in_a_raw_notation(compiler: GrammarComp
         ({"type": "string", "pattern": r"^[a-z[\]_]+$"}, "a[]", "A"),
         ({"type": "string", "pattern": r"^{[[:digit:]]{2}}\Z"}, "{12}", "{1}"),
         ({"type": "string", "pattern": r"^\p{Lu}[^]\>$"}, "Ab>", "ab>"),
+        ({"type": "string", "pattern": "^.+$"}, "one line", "one\rtwo"),
+        (SHORT | {"$id": "#ticket"}, "b", "long"),
+        (SHORT | {"$id": "#/properties/v"}, "b", "long"),
+        ({"$id": "https://example.org/v", "$ref": "#/properties/w"}, 1, 2),
+        ({"type": "array", "items": {"$ref": "#a"}, "definitions": {"a": SHORT | {"$id": "#a"}}}, ["b"], ["long"]),
         ({"anyOf": [{"type": "null"}, {"type": "object", "$ref": "#"}]}, {"v": None, "w": 1}, {"v": None, "w": 2}),
     ],
 )
@@ -100,6 +105,37 @@ async def test_valid_spellings_are_enforced_even_with_strict(
     grammar = await compiler.compile(plan, "a")
     assert accepts(grammar, spelling.spell([("f", {"v": valid, "w": 1})]))
     assert not accepts(grammar, spelling.spell([("f", {"v": invalid, "w": 1})]))
+
+
+FURTHER = {"properties": {"d": {"type": "boolean"}}, "required": ["d"]}
+
+
+@NOTATIONS
+@pytest.mark.parametrize(
+    "keywords",
+    [
+        {"if": {"required": ["a"]}, "then": FURTHER},
+        {"if": {"required": ["b"]}, "else": {"$ref": "#/$defs/further"}, "$defs": {"further": FURTHER}},
+        {"dependentSchemas": {"a": FURTHER}},
+        {"dependentRequired": {"a": ["d"]}},
+        {"dependencies": {"a": ["d"]}},
+        {"unevaluatedProperties": {"type": "boolean"}},
+    ],
+    ids=lambda keywords: " ".join(keywords),
+)
+async def test_an_ignored_keyword_does_not_forbid_its_properties(
+    compiler: GrammarCompiler, spelling: CallFormat, keywords: Any
+) -> None:
+    plan = OutputPlan(tools={"f": JsonSchema(FLAGS | keywords)}, forced=True, call_format=spelling)
+    grammar = await compiler.compile(plan, "a")
+    assert accepts(grammar, spelling.spell([("f", {"a": True, "d": True})]))
+    assert not accepts(grammar, spelling.spell([("f", {"a": 1, "d": True})]))
+
+
+async def test_a_condition_can_add_a_property_to_an_inner_object(compiler: GrammarCompiler) -> None:
+    schema = holding(FLAGS) | {"if": {"required": ["w"]}, "then": {"properties": {"v": FURTHER}}}
+    grammar = await compiler.compile(OutputPlan(constraint=JsonSchema(schema)), "a")
+    assert accepts(grammar, '{"v": {"d": true}, "w": 1}')
 
 
 @pytest.mark.parametrize("target", ["#/properties/v", "#/$defs/a"])

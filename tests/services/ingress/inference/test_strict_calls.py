@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import AsyncIterator
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.conversation.formats import CALL_FORMATS, CallFormat
 from segue_ingress.conversation.plan import OutputPlan
+from segue_ingress.inference import generation
 from segue_ingress.inference.strict_calls import StrictCalls
 from segue_ingress.parsing.deltas import ToolCallArguments, ToolCallStart
 from segue_ingress.parsing.parser import OutputParser
@@ -50,6 +52,36 @@ async def test_an_invalid_strict_call_is_retracted(api: Api) -> None:
     events = await api.stream(tools=[{"type": "function", **TOOL}])
     items = [(item["arguments"], item["status"]) for item in events[-1]["response"]["output"]]
     assert items == [(json.dumps(VALID), "completed"), (RETRACTED, "incomplete")]
+
+
+async def test_a_violation_is_logged_without_the_users_text(api: Api, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.WARNING, generation.__name__)
+    tools = [{"type": "function", "function": TOOL}]
+    output_format = {"type": "json_schema", "json_schema": {"name": "a", "schema": SCHEMA, "strict": True}}
+    for value in (VALID, INVALID):
+        api.reply_with(tool_call("f", **value))
+        call = await api.harness.chat(tools=tools)
+        api.reply_with(json.dumps(value))
+        content = await api.harness.chat(response_format=output_format)
+
+    assert [line.segue_fields for line in caplog.records if line.name == generation.__name__] == [
+        {
+            "request_id": answer.headers["x-request-id"],
+            "model": answer.json()["model"],
+            "part": part,
+            "keyword": "oneOf",
+        }
+        for part, answer in {"tool call": call, "content": content}.items()
+    ]
+
+
+async def test_a_call_that_cannot_be_checked_reaches_the_client(api: Api) -> None:
+    path = {"oneOf": [{"type": "string", "pattern": pattern} for pattern in ("^[^/]{1,255}$", "^/.+$")]}
+    api.reply_with(tool_call("f", path="/etc/hosts"))
+    tool = {"type": "function", "function": TOOL | {"parameters": record(path=path)}}
+    (choice,) = (await api.harness.chat(tools=[tool])).json()["choices"]
+    (call,) = choice["message"]["tool_calls"]
+    assert (call["function"]["arguments"], choice["finish_reason"]) == ('{"path": "/etc/hosts"}', "tool_calls")
 
 
 async def test_a_call_that_is_not_strict_is_not_checked(api: Api) -> None:
