@@ -5,6 +5,7 @@ FROM docker.io/mambaorg/micromamba:2.0.5 AS build
 USER root
 WORKDIR /src
 # vLLM's image has an older Python and conflicting dependencies, so the worker brings its own of both.
+# vLLM's Python imports the worker's llguidance, which it could not if that were the build for Python 3.15.
 RUN micromamba create --yes --always-copy --prefix /venv --override-channels --channel conda-forge python=3.14 pip
 ENV PATH=/venv/bin:$PATH PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 # To use a mirror, pass --build-arg PIP_INDEX_URL=URL. The proxy variables need no declaration.

@@ -55,7 +55,7 @@ _REQUIRED_ENVIRONMENT = {
 }
 
 
-def main(socket_fd: int, memory_fd: int) -> NoReturn:
+def main(socket_fd: int, memory_fd: int, llguidance_folder: Path) -> NoReturn:
     """Run the host until it fails or is killed."""
     os.set_inheritable(socket_fd, False)
     os.set_inheritable(memory_fd, False)
@@ -65,6 +65,7 @@ def main(socket_fd: int, memory_fd: int) -> NoReturn:
         start = worker.receive()  # Either `Start`, or a `Check` that precedes it.
         check_version()
         _prepare_environment(directory)
+        import_llguidance(llguidance_folder)
         # vLLM reads the environment when it is imported. It must precede PyTorch, whose libraries it prepares.
         importlib.import_module("vllm")
         from segue_worker.engines.vllm.host.internals.versions import check_device
@@ -104,6 +105,28 @@ def check_version() -> None:
     if version.partition("+")[0] not in VLLM_VERSIONS:
         raise HostStartError(
             f"{sys.executable} has vLLM {version}, but Segue supports only {' and '.join(VLLM_VERSIONS)}: {remedy}"
+        )
+
+
+def import_llguidance(folder: Path) -> None:
+    """Import the worker's llguidance in place of vLLM's, which is older and masks some valid numbers.
+
+    It has no dependencies, and its extension is built for the stable ABI of Python 3.11. Only its build for Python 3.15
+    and later needs a newer interpreter than vLLM can have. vLLM's own llguidance then stays in use.
+    """
+    spec = importlib.util.spec_from_file_location("llguidance", folder / "__init__.py")
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    sys.modules["llguidance"] = module
+    try:
+        spec.loader.exec_module(module)
+    except ImportError as error:
+        for name in [name for name in sys.modules if name.partition(".")[0] == "llguidance"]:
+            del sys.modules[name]
+        warnings.warn(
+            f"{sys.executable} cannot import the worker's llguidance from {folder} ({error}). Grammars will use "
+            "vLLM's, which masks some valid numbers. To avoid that, install the worker under Python 3.14.",
+            stacklevel=1,
         )
 
 

@@ -35,6 +35,7 @@ Messages are pickled, which is safe because only a process and its own child can
 from __future__ import annotations
 
 import hashlib
+import importlib.util
 import math
 import pickle
 import socket
@@ -104,9 +105,12 @@ _NO_ENCODER = TextOnly("it has no vision encoder")
 
 
 def host_command(python: str, socket_fd: int, memory_fd: int) -> list[str]:
-    """Return the command that starts a host under vLLM's interpreter. The host finds Segue's modules by itself."""
+    """Return the command that starts a host under vLLM's interpreter. It names the packages that the host borrows."""
     script = Path(__file__).with_name("__main__.py")
-    return [python, "-P", str(script), str(socket_fd), str(memory_fd), *segue.__path__, *segue_worker.__path__]
+    llguidance = importlib.util.find_spec("llguidance")
+    assert llguidance is not None and llguidance.origin is not None
+    folders = [str(Path(llguidance.origin).parent), *segue.__path__, *segue_worker.__path__]
+    return [python, "-P", str(script), str(socket_fd), str(memory_fd), *folders]
 
 
 @dataclass(frozen=True, slots=True)
