@@ -174,6 +174,13 @@ def test_min_tokens_yields_to_a_complete_grammar(host: Host) -> None:
     assert [job.tokens for job in jobs] == [(10, 4), (10, 10, 4), (10, 10, 10, 4)]
 
 
+def test_a_grammar_allows_a_number_that_vllms_own_llguidance_masks(host: Host, folder: Path) -> None:
+    schema = {"type": "integer", "minimum": -310, "maximum": -290, "multipleOf": 15}
+    grammar = json.dumps({"grammars": [{"json_schema": schema}]})
+    *tokens, last = submit(host, Sampling(grammar=grammar), count=9, stop_token_ids=(EOS,)).tokens
+    assert (load_grammar_tokenizer(folder, [EOS]).decode_str(tokens), last) == ("-300", EOS)
+
+
 def test_logprobs_follow_the_grammars_mask_and_precede_all_other_stages(host: Host, logits: Logits) -> None:
     sampling = replace(PENALIZED, temperature=0.5, top_k=2, logit_bias=((11, 5.0),), grammar="start: <[10-19]>{9}")
     jobs = {
