@@ -47,11 +47,11 @@ class RepeatingChannel(FailoverChannel):
     _check: asyncio.Task[None] | None = None  # All calls share the running check.
     _is_outage = False  # The latest check found no server, and no call or probe has succeeded since.
 
-    def unary_unary(self, method: str, *args: Any, **options: Any) -> Callable[..., Any]:  # type: ignore[override]
+    def unary_unary(self, method: str, *args: Any, **options: Any) -> Callable[..., Any]:
         return partial(_UnaryCall, self, super().unary_unary(method, *args, **options))
 
-    def unary_stream(self, method: str, *args: Any, **options: Any) -> Callable[..., Any]:  # type: ignore[override]
-        start = super().unary_stream(method, *args, **options)
+    def unary_stream(self, method: str, *args: Any, **options: Any) -> Callable[..., Any]:
+        start: Callable[..., Any] = super().unary_stream(method, *args, **options)
         if is_watch(method):
             return start
         is_download = method.rpartition("/")[2].startswith("Get")
