@@ -12,7 +12,8 @@ all of these hold:
 
 - The prompt has the same tags, up to the next parameter, call or end of a block. A closing tag alone is not enough
   unless the output has no such tags after it, because any value may equal the content of an element in an XML file.
-- The same text precedes them, for about three words or back to the start of the value or of the message.
+- The same text precedes them, for about three words or back to the start of the value or of the message. If the
+  prompt's tags only end the last call, and so add nothing, fewer words are never enough.
 - In the prompt, they are not a part of a whole call, and do not close a parameter with the same name and value.
   Those are examples, which an ordinary call may follow. The exception is a value that contains a call's head, and then
   ends at tags of that call which would add a parameter or another call.
@@ -35,6 +36,7 @@ from segue_ingress.parsing.sentinels import MARKERS
 _CONTEXT_CHARACTERS = 20  # Stored jobs have contexts of this length.
 # In a context, adjacent tags are one private-use character that gives their number, so that tags alone cannot fill it.
 _TAG_COUNTS = [chr(code) for code in range(0xE000, 0xE100)]
+_LAST = "<last>"  # In `PromptMarkup.tags`, it follows the end of a block unless another block begins there.
 _WORD = re.compile(r"[A-Za-z0-9_]+|\S")  # Other scripts may have no spaces, so each of their characters is a word.
 _REST_OF_TAG = re.compile(rf"[^<>{MARKERS}]{{0,512}}")  # This is more than the parser reads as a name.
 _ESCAPE = re.compile(r"\\++(?:u(?P<code>[0-9a-fA-F]{4})|(?P<space>[nrt]))?")
@@ -129,14 +131,16 @@ class CopyDetector:
         for word in _WORD.finditer(context):
             whole_message = context[: word.end() + 1]
             ranges.append((whole_message, whole_message + "\0"))
+        searches = [(value_end.tags, lowest, limit) for lowest, limit in ranges if _is_distinctive(lowest)]
+        if len(context) == _CONTEXT_CHARACTERS:
+            searches.append((value_end.tags + _LAST, context, context + "\0"))
 
         markup = self._prompt_markup
         for in_whole_call in {False, value_end.has_call_start}:
-            for lowest, limit in ranges:
-                if _is_distinctive(lowest):
-                    first = bisect_left(markup, (in_whole_call, value_end.tags, lowest))
-                    end = bisect_left(markup, (in_whole_call, value_end.tags, limit))
-                    yield from (markup[index] for index in range(first, end))
+            for tags, lowest, limit in searches:
+                first = bisect_left(markup, (in_whole_call, tags, lowest))
+                end = bisect_left(markup, (in_whole_call, tags, limit))
+                yield from (markup[index] for index in range(first, end))
 
 
 class _ValueEnd(NamedTuple):
@@ -164,6 +168,7 @@ class _Syntax:
         tag: Matches a tag in normalized text. The name of its outermost group is the tag's kind.
         call_start: The kind of tag that begins a call.
         call_end: The kind of tag that ends it.
+        last_tag: The kind of tag after which the calls may have ended. Muse has none, because its message goes on.
         any_tag_start: Finds the first characters of a tag in text that is not normalized.
     """
 
@@ -181,6 +186,7 @@ class _Syntax:
             self.tail, self.block_end = self.tail.split("\n")
         self.call_start = "head" if self.head else "block_start"  # GLM's calls have no tags of their own.
         self.call_end = "tail" if self.head else "block_end"
+        self.last_tag = None if call_format.recipient else "block_end"
 
         # As for the parser, the rest of a tag after its name is optional. GLM's consists of further tags.
         rest_of_tag = r"[^<>]{0,64}>"
@@ -248,11 +254,19 @@ def _markup_in(syntax: _Syntax, text: str) -> Iterator[PromptMarkup]:
             continue
 
         spelling = ""
-        for part in _ending(text, tags[index : index + 3]):
+        for position, part in enumerate(_ending(text, tags[index : index + 3]), index):
             spelling += part.spelling
+            if part.kind == syntax.last_tag and not _precedes_block(text, tags, position):
+                spelling += _LAST
             adds_to_calls = part.kind in ("opener", "head")
             if adds_to_calls or not tag.in_whole_call:
                 yield PromptMarkup(tag.in_whole_call, spelling, context, tag.parameters)
+
+
+def _precedes_block(text: str, tags: list[_Tag], index: int) -> bool:
+    """Return whether a block begins directly after the tag at `index`."""
+    following = tags[index + 1] if index + 1 < len(tags) else None
+    return following is not None and following.kind == "block_start" and _are_adjacent(text, tags[index], following)
 
 
 def _texts_before(text: str, tags: list[_Tag]) -> Iterator[str]:

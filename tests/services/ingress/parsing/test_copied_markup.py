@@ -135,6 +135,31 @@ def test_enough_of_the_value_must_precede_the_markup(name: str, in_prompt: str, 
     assert parsed.runnable_calls == ([] if is_copy else [("save", {"text": in_value, "path": "other.txt"})])
 
 
+@pytest.mark.parametrize("name", [name for name in TAGGED if not CALL_FORMATS[name].recipient])
+@pytest.mark.parametrize(
+    ("in_prompt", "value", "is_copy"),
+    [
+        ('ENDING = "strict: true', "true", False),
+        ("check: lint\n\tmake test", "make test", False),
+        ("ls", "ls", False),
+        ("Then: make test lint format docs", "make test lint format docs", True),
+    ],
+)
+def test_tags_that_only_end_the_last_call_need_three_words(
+    name: str, in_prompt: str, value: str, is_copy: bool
+) -> None:
+    calls: list[Call] = [("run", {"command": value})]
+    end_of_call = spell(name, [("run", {"command": "VALUE"})]).partition("VALUE")[2]
+    log = f"{in_prompt}{end_of_call}\nexit status 0\n{spell(name, TWO_ARGUMENTS)}"
+    assert answer(name, spell(name, calls), log).runnable_calls == ([] if is_copy else calls)
+
+
+@pytest.mark.parametrize("name", PLAIN_TAGS)
+def test_a_short_copy_of_the_end_of_a_call_is_still_retracted(name: str) -> None:
+    text = "Welcome." + tags_of(name).tail + CALL_FORMATS[name].tail + CALL_FORMATS[name].closing
+    assert_retracted(answer(name, spell(name, [("save", {"text": text})]), f"Save this: {text}"))
+
+
 @pytest.mark.parametrize("name", PLAIN_TAGS)
 @pytest.mark.parametrize(("key", "value"), [("count", 12), ("lines", ["a", "b"])])
 def test_a_value_that_is_no_string_is_checked_too(name: str, key: str, value: object) -> None:
