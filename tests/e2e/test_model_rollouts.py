@@ -45,9 +45,9 @@ class Rollout:
         return child, address.target
 
     def template(self, text: str) -> str:
-        """Write a chat template that renders `text`, and return its path."""
+        """Write a chat template that renders `text`, a colon and the first message, and return its path."""
         path = self.scratch / f"{len(list(self.scratch.iterdir()))}.jinja"
-        path.write_text(text)
+        path.write_text(text + ":{{ messages[0].content }}")
         return str(path)
 
     def swapped_folder(self) -> Path:
@@ -65,11 +65,11 @@ class Rollout:
         return await self.deployment.http.post(url, json={"model": model, **body})
 
     async def wait_for_prompt(self, model: str, expected: str) -> None:
-        """Wait until the ingress renders a chat as `expected`."""
+        """Wait until the ingress renders a chat with the `template` whose text is `expected`."""
         async for _ in poll(f"{model} renders {expected!r}"):
             messages = [{"role": "user", "content": "hi"}]
             response = await self.post("/tokenize", model, messages=messages, return_token_strs=True)
-            if "".join(response.json().get("token_strs", ())) == expected:
+            if "".join(response.json().get("token_strs", ())) == f"{expected}:hi":
                 return
 
 
@@ -89,14 +89,14 @@ async def test_models_join_a_running_cluster_and_outlive_their_workers(rollout: 
     deployment = rollout.deployment
     folder = rollout.deployment.model_folder
     ingress = deployment.cluster.ingress
-    dated = rollout.template("{{ strftime_now('%Y') }}:{{ messages[0].content }}")
+    dated = rollout.template("{{ strftime_now('%Y') }}")
     await asyncio.gather(
         rollout.add_worker(
             "added", "added", folder, chat_template=dated, chat_template_date="1999-01-01", aliases="claude-*,x"
         ),
         rollout.add_worker("broken", "broken", folder, chat_template=rollout.template("{% if %}")),
     )
-    await rollout.wait_for_prompt("added", "1999:hi")
+    await rollout.wait_for_prompt("added", "1999")
     answer = await ApiClient(deployment.cluster.base_url, "added", deployment.http).complete([50, 51], 4)
     assert answer.served.token_ids == [50, 51, 50, 51] and ingress.restarts == 0
     aliased = (await rollout.post("/v1/completions", "claude-opus", prompt="hi", max_tokens=1)).json()
@@ -113,7 +113,7 @@ async def test_models_join_a_running_cluster_and_outlive_their_workers(rollout: 
     listed = (await deployment.http.get(f"{deployment.cluster.base_url}/models")).json()["data"]
     assert {"added", "broken", "echo"} <= {model["id"] for model in listed}
     assert (await deployment.http.get(f"{deployment.cluster.base_url}/models/claude-opus")).json()["id"] == "added"
-    await rollout.wait_for_prompt("added", "1999:hi")
+    await rollout.wait_for_prompt("added", "1999")
     await deployment.api.complete([50, 51], max_tokens=4)
 
     # Only a new worker can repair the bundle, so the request waits, and an autoscaler sees it.

@@ -9,5 +9,5 @@
    `thinking_variables` and `tool_schemas` adapt the variables and the tools to it.
 4. `jinja` renders the result.
 
-`images` carries images through all of these steps.
+`images` carries images through all of these steps, and `validity` refuses a text that is no chat template.
 """

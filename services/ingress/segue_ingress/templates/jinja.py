@@ -44,7 +44,7 @@ class TemplateRenderError(ValueError):
 
 
 class InvalidTemplateError(ValueError):
-    """The template has a syntax error."""
+    """The template has a syntax error, or shows no user message."""
 
 
 class JinjaTemplate:

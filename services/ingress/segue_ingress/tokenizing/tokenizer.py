@@ -22,6 +22,7 @@ from segue_ingress.templates.chat_template import ChatTemplate, FormatReason
 from segue_ingress.templates.control_tokens import ControlTokens
 from segue_ingress.templates.jinja import InvalidTemplateError, TemplateRenderError
 from segue_ingress.templates.model_files import BundleError, ModelFiles
+from segue_ingress.templates.validity import PROBE_QUESTION, check_shows_question
 from segue_ingress.tokenizing.detokenizer import TokenBytes, UnsupportedDecoderError
 from segue_ingress.tokenizing.pieces import Excerpt, Piece, Span, encode_batch, next_excerpts
 from segue_ingress.tokenizing.reasoning_probe import ends_reasoning_with_line_break
@@ -248,14 +249,18 @@ class LocalTokenizer(ModelTokenizer):
 
 
 def _check_renders(template: ChatTemplate) -> None:
-    """Raise `BundleError` unless the template renders one user message. Some do so only if there is a tool."""
+    """Raise `BundleError` unless the template shows one user message. Some render it only if there is a tool."""
     errors = []
     for tools in ([], [Tool("probe")]):
         try:
-            template.render(Conversation([Message("user", "Hello")], tools))
-            return
+            prompt = template.render(Conversation([Message("user", PROBE_QUESTION)], tools))
+            check_shows_question(prompt)
         except (TemplateRenderError, ApiError) as error:
             errors.append(error)
+        except InvalidTemplateError as error:
+            raise BundleError(f"the chat template is invalid: {error}") from error
+        else:
+            return
     raise BundleError(
         f"the chat template cannot render one user message ({errors[0]}); correct the workers' `chat_template` or "
         "`default_chat_template_kwargs`"

@@ -122,8 +122,8 @@ def test_input_that_would_expand_is_refused() -> None:
 
 
 def test_the_date_can_be_pinned(tmp_path: Path) -> None:
-    folder = write_folder(tmp_path, byte_level(), chat_template="{{ strftime_now('%d %b %Y %H') }}")
-    assert render(load_model(folder, chat_template_date=date(2024, 7, 26)), [USER]) == "26 Jul 2024 00"
+    folder = write_folder(tmp_path, byte_level(), chat_template="{{ strftime_now('%d %b %Y %H') }} {{ messages }}")
+    assert render(load_model(folder, chat_template_date=date(2024, 7, 26)), [USER]).startswith("26 Jul 2024 00 [")
 
 
 def test_sampling_defaults_are_read_and_checked(tmp_path: Path) -> None:
