@@ -1,28 +1,21 @@
 """The pydantic models of the content blocks and tools in a request to Anthropic's Messages API.
 
-A block that becomes part of a message's content has a `text` attribute. A block that Segue cannot serve is replaced
-with an `Omitted` (see `http.omissions`).
+A block that becomes part of a message's content has a `text` attribute. `http.content_parts` turns a block of another
+type into a text block or an `Omitted`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Annotated, Any, ClassVar, Literal, Protocol
 
 from pydantic import BeforeValidator, Field
 
 from segue_ingress.conversation.messages import Part, join_parts
+from segue_ingress.http.content_parts import read_answer, read_parts, read_result
 from segue_ingress.http.fields import Body, FailFastList, IgnoredAndReported, SilentlyIgnored
-from segue_ingress.http.omissions import (
-    AllowedCallers,
-    OmittedInstance,
-    object_as_text,
-    omit_hosted_tools,
-    omit_if,
-    omit_other_types,
-    parse_image_parts,
-    text_or_image,
-)
+from segue_ingress.http.omissions import AllowedCallers, OmittedInstance, omit_hosted_tools, text_or_image
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
 
 _BY_TYPE = Field(discriminator="type")
@@ -62,7 +55,9 @@ class TextBlock(Cacheable):
     citations: SilentlyIgnored = None
 
 
-TextContent = str | FailFastList[Annotated[OmittedInstance | TextBlock, omit_other_types("text")]]
+TextContent = Annotated[
+    str | FailFastList[OmittedInstance | TextBlock], BeforeValidator(partial(read_parts, served=("text",)))
+]
 
 
 class TextSource(Body):
@@ -112,31 +107,15 @@ class ToolReferenceBlock(Cacheable):
         return f"The tool {self.tool_name} is available."
 
 
-def _omit_other_types_and_files(*served: str) -> BeforeValidator:
-    """Omit a block whose type is not in `served`, and a document that is not plain text, such as a PDF."""
-
-    def is_unreadable(block: dict[str, Any]) -> bool:
-        match block:
-            case {"type": "document", "source": {"type": str(source)}}:
-                return source not in ("text", "content")
-        return block["type"] not in served
-
-    return omit_if(is_unreadable)
-
-
-_ResultBlock = Annotated[
-    OmittedInstance | Annotated[TextBlock | DocumentBlock | SearchResultBlock | ToolReferenceBlock, _BY_TYPE],
-    _omit_other_types_and_files("text", "document", "search_result", "tool_reference"),
-]
+_RESULT_TYPES = ("text", "document", "search_result", "tool_reference")
+_ResultBlock = OmittedInstance | Annotated[TextBlock | DocumentBlock | SearchResultBlock | ToolReferenceBlock, _BY_TYPE]
 
 
 class ToolResultBlock(Cacheable):
     type: Literal["tool_result"]
     tool_use_id: str
-    # `parse_image_parts` turns image blocks into `ImagePart`s, which the model may see. `object_as_text` accepts a JSON
-    # object in place of the string, and serializes it.
     content: Annotated[
-        str | FailFastList[_ResultBlock], BeforeValidator(object_as_text), BeforeValidator(parse_image_parts)
+        str | FailFastList[_ResultBlock], BeforeValidator(partial(read_result, served=_RESULT_TYPES))
     ] = ""
     is_error: bool = False
     status: str = ""
@@ -224,12 +203,19 @@ class ToolChangeBlock(Cacheable):
 _ANY_ROLE_TYPES = ("text", "compaction", "tool_addition", "tool_removal")
 _AnyRoleBlock = TextBlock | CompactionBlock | ToolChangeBlock
 
-SystemBlock = Annotated[OmittedInstance | Annotated[_AnyRoleBlock, _BY_TYPE], omit_other_types(*_ANY_ROLE_TYPES)]
-UserBlock = Annotated[
-    OmittedInstance | Annotated[_AnyRoleBlock | DocumentBlock | SearchResultBlock | ToolResultBlock, _BY_TYPE],
-    _omit_other_types_and_files(*_ANY_ROLE_TYPES, "document", "search_result", "tool_result"),
+SystemBlock = OmittedInstance | Annotated[_AnyRoleBlock, _BY_TYPE]
+SystemContent = Annotated[str | FailFastList[SystemBlock], BeforeValidator(partial(read_parts, served=_ANY_ROLE_TYPES))]
+
+_USER_TYPES = (*_ANY_ROLE_TYPES, "document", "search_result", "tool_result")
+UserBlock = OmittedInstance | Annotated[_AnyRoleBlock | DocumentBlock | SearchResultBlock | ToolResultBlock, _BY_TYPE]
+UserContent = Annotated[
+    str | FailFastList[UserBlock], BeforeValidator(partial(read_parts, served=_USER_TYPES, images=True))
 ]
-AssistantBlock = Annotated[
-    OmittedInstance | Annotated[_AnyRoleBlock | ToolUseBlock | ThinkingBlock | RedactedThinkingBlock, _BY_TYPE],
-    omit_other_types(*_ANY_ROLE_TYPES, "tool_use", "thinking", "redacted_thinking"),
+
+_ASSISTANT_TYPES = (*_ANY_ROLE_TYPES, "tool_use", "thinking", "redacted_thinking")
+AssistantBlock = (
+    OmittedInstance | Annotated[_AnyRoleBlock | ToolUseBlock | ThinkingBlock | RedactedThinkingBlock, _BY_TYPE]
+)
+AssistantContent = Annotated[
+    str | FailFastList[AssistantBlock], BeforeValidator(partial(read_answer, served=_ASSISTANT_TYPES))
 ]

@@ -27,7 +27,7 @@ from segue_ingress.anthropic.blocks import (
 from segue_ingress.anthropic.request_fields import PromptBody
 from segue_ingress.conversation.messages import Conversation, Message, Tool, ToolCall
 from segue_ingress.errors import bad_request
-from segue_ingress.http.fields import Omitted
+from segue_ingress.http.fields import MediaPart
 from segue_ingress.inference.request import reasoning_variables
 
 # Claude Code starts its system prompt with this line. Its value varies, which would defeat the prefix cache.
@@ -114,7 +114,7 @@ def _assistant_turn(blocks: Sequence[AssistantBlock]) -> Message:
 def _assistant_text(block: AssistantBlock) -> str:
     """Media becomes a note. Other omitted blocks, such as the uses of hosted tools, leave no trace."""
     match block:
-        case CompactionBlock() | Omitted(type="image" | "audio" | "video" | "document") if block.text:
+        case CompactionBlock() | MediaPart() if block.text:
             return f"{block.text}\n\n"
     return block.text if isinstance(block, TextBlock) else ""
 

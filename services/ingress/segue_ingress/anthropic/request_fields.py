@@ -11,18 +11,18 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import Field, model_validator
 
 from segue_ingress.anthropic.blocks import (
     AnyTool,
-    AssistantBlock,
+    AssistantContent,
     Cacheable,
     CustomTool,
     Name,
-    SystemBlock,
+    SystemContent,
     TextContent,
     ToolChangeBlock,
-    UserBlock,
+    UserContent,
 )
 from segue_ingress.conversation.constraints import NamedTool, ToolChoice
 from segue_ingress.http.fields import Body, FailFastList, ImagePart, SaltedBody, SilentlyIgnored, invalid, refuse_if_set
@@ -30,7 +30,6 @@ from segue_ingress.http.omissions import (
     OmittedInstance,
     check_forced_call,
     omit_other_types,
-    parse_image_parts,
     without_omitted,
 )
 from segue_ingress.inference.request import MAX_STOP_CHARACTERS, MAX_STOP_STRINGS
@@ -40,17 +39,17 @@ _StopSequence = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARACTER
 
 class UserMessage(Cacheable):
     role: Literal["user"]
-    content: Annotated[str | FailFastList[UserBlock], BeforeValidator(parse_image_parts)]
+    content: UserContent
 
 
 class AssistantMessage(Cacheable):
     role: Literal["assistant"]
-    content: str | FailFastList[AssistantBlock] = ""
+    content: AssistantContent = ""
 
 
 class SystemMessage(Cacheable):
     role: Literal["system"]
-    content: str | FailFastList[SystemBlock] = ""
+    content: SystemContent = ""
     clear_at: Literal["next_user_message", "never"] = "never"
 
 

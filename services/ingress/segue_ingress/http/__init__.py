@@ -4,6 +4,7 @@
 - `server` runs uvicorn, with the limits of `connection`.
 - `request_body` reads a body, and `json_limits` measures it before it is parsed.
 - `fields` validates the body, and `omissions` leaves out the parts that the model cannot use.
+- `content_parts` tells text, data and media apart in a message's content.
 - `validation_errors` words the 400 for an invalid body, and `ignored_fields` names the parts that have no effect.
 - `responses` writes JSON and server-sent events.
 - `request_log` writes each request's log line.

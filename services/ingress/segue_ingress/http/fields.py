@@ -7,8 +7,8 @@
 - If a client would repeat that feature in every later request, so that the 400 would end its conversation, the feature
   is declared as `IgnoredAndReported` instead. It is then named in the response header `x-segue-ignored-fields`.
 - A field that is not declared is ignored, and named in that header too.
-- So are tools that the provider would run (hosted tools), and media and unknown types in a history. The validators of
-  `omissions` replace each of these with an `Omitted`.
+- So are tools that the provider would run (hosted tools), and media and unknown items in a history. The validators of
+  `omissions` and `content_parts` replace each of these with an `Omitted`.
 
 Each API declares its bodies as subclasses of `Body`. Declare lists as `FailFastList[T]`, and raise `invalid` or
 `refusal` in validators.
@@ -135,12 +135,21 @@ class Omitted:
 
     @property
     def text(self) -> str:
-        """The note that the model gets if the object was a part of a message's content."""
+        """The text that the model gets if the object was a part of a message's content."""
+        return ""
+
+
+@dataclass
+class MediaPart(Omitted):
+    """An image, a sound, a video or a binary file in a message's content. The model gets a note in its place."""
+
+    @property
+    def text(self) -> str:
         return MEDIA_NOTE
 
 
 @dataclass
-class ImagePart(Omitted):
+class ImagePart(MediaPart):
     """An image from a user or a tool. It stays omitted unless `inference.image_intake` can show it to the model.
 
     Attributes:
@@ -183,6 +192,19 @@ IgnoredAndReported = Annotated[
     Field(description="Ignored, and named in a response header unless it is empty."),
 ]
 """The type of a field whose value becomes None if it asks for nothing, and otherwise an `Omitted`."""
+
+
+def ignore_unless(understood: Any) -> BeforeValidator:
+    """Return a validator that makes an `Omitted` of a field's value, unless it is valid for the type `understood`."""
+    adapter = TypeAdapter(understood)
+
+    def check(value: object) -> object:
+        try:
+            return adapter.validate_python(value, strict=True)
+        except ValidationError:
+            return None if value in _BLANKS else Omitted(type="", name=None, characters=0)
+
+    return BeforeValidator(check)
 
 
 def refuse_if_set(reason: str, *, neutral: object = None) -> BeforeValidator:

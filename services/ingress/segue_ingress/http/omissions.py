@@ -3,16 +3,16 @@
 Agents offer hosted tools by default. These are tools that the API's provider runs, such as web search. Clients also
 repeat their history in every later request, so a 400 for one old attachment would recur forever.
 
-The APIs' bodies therefore use this module's validators. They put an `Omitted` in the place of a hosted tool, of media
-and of any unknown type in a history, and `ignored_fields` names it in a response header. In the type
+The APIs' bodies therefore use this module's validators. They put an `Omitted` in the place of a hosted tool and of any
+unknown item in a history, and `ignored_fields` names it in a response header. In the type
 
-    Annotated[OmittedInstance | TextBlock, omit_other_types("text")]
+    Annotated[OmittedInstance | ToolReference, omit_other_types("function", "custom")]
 
 `omit_other_types` is a `BeforeValidator` that replaces an object of any other type, and `OmittedInstance` lets the
 result pass as the field's value. An invalid object of a served type is still refused.
 
-Whether the model can see an image is known only after parsing, so an image becomes an `ImagePart`, and `leave_out` may
-omit it later.
+`content_parts` finds the media in a message's content. Whether the model can see an image is known only after parsing,
+so an image becomes an `ImagePart`, and `leave_out` may omit it later.
 """
 
 from __future__ import annotations
@@ -29,8 +29,6 @@ from segue_ingress.conversation.messages import Part
 from segue_ingress.errors import abbreviate, bad_request
 from segue_ingress.http.fields import MEDIA_NOTE, ImagePart, Omitted, invalid, refusal
 from segue_ingress.http.json_limits import count_characters
-
-_PROCESSOR_OPTIONS = ("min_pixels", "max_pixels", "resized_width", "resized_height")  # Qwen's clients send them.
 
 OmittedInstance = Annotated[Omitted, GetPydanticSchema(lambda *_: is_instance_schema(Omitted)), SkipJsonSchema()]
 """pydantic's `InstanceOf[Omitted]`, hidden from the OpenAPI document."""
@@ -79,25 +77,6 @@ def omit_hosted_tools(*served: str) -> BeforeValidator:
     return omit_if(is_hosted)
 
 
-def parse_image_parts(content: object) -> object:
-    """Make an `ImagePart` of each image, in any API's form, in the content of a user's message or a tool's result."""
-    return list(map(_parse_image_part, content)) if isinstance(content, list) else content
-
-
-def _parse_image_part(part: object) -> object:
-    if not isinstance(part, dict):
-        return part
-    kind = part.get("type") or next(iter(part), None)  # Without a type, the first key names the kind.
-    if kind not in ("image_url", "input_image", "image"):
-        return part
-
-    match part:  # OpenAI's two forms, and Anthropic's.
-        case {"image_url": {"url": str(data)} | str(data)} | {"source": {"data": str(data)}} if data.isascii():
-            options = tuple(name for name in _PROCESSOR_OPTIONS if part.get(name))
-            return ImagePart(kind, name=None, characters=count_characters(part), data=data, options=options)
-    return ImagePart(kind, name=None, characters=count_characters(part))  # Without data, it is left out later.
-
-
 def leave_out(image: ImagePart, reason: str, *, text_only: bool = False) -> None:
     """Replace an image with a note, or raise `ApiError` (400) if `check_new_message` has marked it as required.
 
@@ -125,7 +104,7 @@ def text_or_image(block: Any) -> Part:
 
 
 def object_as_text(value: object) -> object:
-    """Write an object as JSON. Clients forget to do so for a call's arguments and a tool's result."""
+    """Write an object as JSON. Clients forget to do so for a call's arguments."""
     return json.dumps(value, ensure_ascii=False) if isinstance(value, dict) else value
 
 

@@ -10,6 +10,7 @@ An API adapter translates its body to a `request`, passes it to `generation`, an
 - `choice_slots` limits how many choices run at once.
 - `choice_output` turns the tokens of one choice into events, whatever their source and batching.
 - `strict_calls` retracts a call whose arguments do not match a strict tool's schema.
+- `custom_calls` holds the call of a custom tool back until it is whole.
 - `thinking` decides when a thinking budget ends the reasoning.
 - `serving_details` reports workers, cache reuse and timings.
 - `demand` counts each model's requests for an autoscaler.

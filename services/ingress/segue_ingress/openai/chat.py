@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from segue_ingress.conversation.custom_tools import custom_input
+from segue_ingress.conversation.messages import ToolCall
 from segue_ingress.http.endpoint import Exchange, JsonResponse
 from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.custom_calls import CustomCall
 from segue_ingress.inference.events import (
     Delta,
     Finished,
@@ -47,7 +50,7 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
 
     if body.stream:
         header = response_header(exchange, generation, "chatcmpl", "chat.completion.chunk")
-        await ChunkStream(generation, body, header, chat_format, prompt_fields).run()
+        await ChunkStream(generation, body, header, chat_format, prompt_fields, chat_format.custom_tools).run()
         return None
 
     header = response_header(exchange, generation, "chatcmpl", "chat.completion")
@@ -81,20 +84,25 @@ class _ChatFormat:
 
     Attributes:
         echo: The text of a final assistant message, if the request asks to have it repeated before the answer.
+        custom_tools: The names of the tools whose input is free text.
     """
 
     def __init__(self, body: ChatBody) -> None:
         self._body = body
         self._has_sent_role: set[int] = set()  # The indexes of choices.
+        self.custom_tools = body.custom_tool_names()
         last = body.messages[-1]
         self.echo = last.to_message().content if body.echo and last.role == "assistant" else ""
 
     def choice(self, index: int, finished: Finished) -> Json:
         reply = finished.message
         message: Json = {"role": "assistant", "content": self.echo + reply.content, **self._reasoning(reply.reasoning)}
-        if reply.tool_calls:
+        calls = reply.tool_calls
+        if finished.retracted and calls and calls[-1].name in self.custom_tools:  # Free text cannot be retracted.
+            calls = calls[:-1]
+        if calls:
             message["content"] = message["content"] or None
-            message |= self._calls([_call(call.id, call.name, call.arguments) for call in reply.tool_calls])
+            message |= self._calls([self._whole_call(call) for call in calls])
         logprobs = self.logprobs(index, finished.logprobs) if self._body.logprobs else None
         choice = {"index": index, "message": message, "logprobs": logprobs, **self._finish_fields(finished)}
         if self._body.return_token_ids:
@@ -104,7 +112,7 @@ class _ChatFormat:
     async def opening(self, index: int, started: Started) -> Json:
         return {"delta": {**self._role(index), "content": self.echo}}
 
-    def delta(self, delta: Delta) -> Json | None:
+    def delta(self, delta: Delta | CustomCall) -> Json | None:
         match delta:
             case TextDelta():
                 fields = {"content": delta.text}
@@ -114,6 +122,8 @@ class _ChatFormat:
                 fields = self._calls([{"index": delta.index, **_call(delta.id, delta.name, "")}])
             case ToolCallArguments():
                 fields = self._calls([{"index": delta.index, "function": {"arguments": delta.text}}])
+            case CustomCall(start=start):
+                fields = self._calls([{"index": start.index, **_custom_call(start.id, start.name, delta.input)}])
         return {"delta": fields} if fields else None
 
     def keep_alive(self, index: int) -> Json:
@@ -135,6 +145,11 @@ class _ChatFormat:
         # vLLM renamed this field, and clients read one name or the other.
         return {"reasoning": text, "reasoning_content": text} if text and self._body.include_reasoning else {}
 
+    def _whole_call(self, call: ToolCall) -> Json:
+        if call.name in self.custom_tools:
+            return _custom_call(call.id, call.name, custom_input(call.arguments))
+        return _call(call.id, call.name, call.arguments)
+
     def _calls(self, calls: list[Json]) -> Json:
         return {"function_call": calls[0]["function"]} if self._body.functions else {"tool_calls": calls}
 
@@ -146,3 +161,7 @@ class _ChatFormat:
 
 def _call(call_id: str, name: str, arguments: str) -> Json:
     return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}
+
+
+def _custom_call(call_id: str, name: str, text: str) -> Json:
+    return {"id": call_id, "type": "custom", "custom": {"name": name, "input": text}}

@@ -7,7 +7,8 @@ content parts, calls and tools therefore replace an item that Segue cannot serve
 
     {"type": "text", "text": "Hi"}   becomes a `ContentPart`
     {"type": "image_url", ...}       becomes an `ImagePart`, which the model sees if it can
-    {"type": "input_audio", ...}     becomes an `Omitted`, and the model gets a note instead
+    {"type": "input_audio", ...}     becomes a `MediaPart`, and the model gets a note instead
+    {"id": 7}                        becomes a `ContentPart` with that JSON as its text
     {"type": "text", "text": 3}      is refused, because it is an invalid part of a served type
 """
 
@@ -20,7 +21,9 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
 from segue_ingress.conversation.constraints import NamedTool, ToolChoice
+from segue_ingress.conversation.custom_tools import custom_arguments, custom_tool
 from segue_ingress.conversation.messages import Conversation, Message, Part, Role, Tool, ToolCall, join_parts
+from segue_ingress.http.content_parts import read_answer, read_parts, read_result
 from segue_ingress.http.fields import (
     MEDIA_NOTE,
     Body,
@@ -28,6 +31,7 @@ from segue_ingress.http.fields import (
     IgnoredAndReported,
     Omitted,
     SilentlyIgnored,
+    ignore_unless,
     invalid,
     refuse_if_set,
     refuse_other_types,
@@ -40,7 +44,6 @@ from segue_ingress.http.omissions import (
     object_as_text,
     omit,
     omit_hosted_tools,
-    parse_image_parts,
     text_or_image,
     without_omitted,
 )
@@ -56,49 +59,22 @@ _ROLES: dict[str, Role] = {
     "function": "tool",
 }
 
+_PART_TYPES = ("text", "input_text", "output_text", "refusal")
+
 
 class ContentPart(Body):
-    type: Literal["text", "refusal", "thinking"]  # It names the field that has the part's text.
+    type: Literal["text", "input_text", "output_text", "refusal", "thinking"]  # vLLM takes the Responses API's too.
     text: str = ""
-    thinking: str | FailFastList[_PartOrOmitted] = ""  # Mistral nests text parts.
+    thinking: str = ""
     refusal: str = ""
     prompt_cache_breakpoint: SilentlyIgnored = None
     cache_control: SilentlyIgnored = None
 
 
-def _with_standard_type(part: dict[str, Any]) -> dict[str, Any]:
-    """Give a part its standard `type`, as vLLM does.
-
-    The Responses API's `input_text` and `output_text` become `text`. A part without a type, such as
-    `{"image_url": ...}`, gets the name of its first key, unless it has a `text`.
-    """
-    kind = part.get("type")
-    if not kind:
-        kind = "text" if "text" in part else next(iter(part), None)
-    return part | {"type": "text" if kind in ("input_text", "output_text") else kind}
-
-
-def _normalize_or_omit_part(value: object) -> object:
-    """Give a part its standard `type`, and omit it unless `ContentPart` has that type."""
-    if not isinstance(value, dict):
-        return value
-    part = _with_standard_type(value)
-    kind = declared_type(part)
-    if kind is not None and kind not in ("text", "refusal", "thinking"):
-        return omit(part)
-    return part
-
-
-_PartOrOmitted = Annotated[OmittedInstance | ContentPart, BeforeValidator(_normalize_or_omit_part)]
-
-ContentPart.model_rebuild()  # It refers to `_PartOrOmitted`, which is defined only now.
-
-
 def _kind_and_part(part: str | ContentPart | Omitted) -> tuple[str, Part]:
-    """Return a content part's type, and its text or image. An omitted part becomes a note for the model."""
+    """Return a content part's type, and its text or image. Media becomes a note for the model."""
     if isinstance(part, ContentPart):
-        text = getattr(part, part.type)
-        return part.type, text if isinstance(text, str) else "".join(inner.text for inner in text)
+        return part.type, {"thinking": part.thinking, "refusal": part.refusal}.get(part.type, part.text)
     return "text", part if isinstance(part, str) else text_or_image(part)
 
 
@@ -116,13 +92,10 @@ class MessageToolCall(Body):
 
 
 def _custom_call_as_function(call: dict[str, Any]) -> dict[str, Any]:
-    """Turn a custom tool's call, whose input is free text, into a function call with the one argument `input`.
-
-    Segue makes no such calls, but a conversation that began with another provider may contain them.
-    """
+    """Turn a custom tool's call, whose input is free text, into the function call that the model knows it as."""
     match call:
-        case {"type": "custom", "custom": {"name": name, "input": text}, **fields}:
-            return {**fields, "function": {"name": name, "arguments": {"input": text}}}
+        case {"type": "custom", "custom": {"name": name, "input": str(text)}, **fields}:
+            return {**fields, "function": {"name": name, "arguments": custom_arguments(text)}}
     return call
 
 
@@ -144,7 +117,7 @@ class ChatMessage(Body):
     """A message. It may have any field of a response's message, because clients send those back unchanged."""
 
     role: Literal["system", "developer", "user", "assistant", "tool", "function"]
-    content: str | FailFastList[str | _PartOrOmitted] | None = None
+    content: str | FailFastList[str | OmittedInstance | ContentPart] | None = None
     name: str | None = None
     refusal: str | None = None
     reasoning: str | None = None
@@ -159,11 +132,13 @@ class ChatMessage(Body):
     @field_validator("content", mode="before")
     @classmethod
     def _read_content(cls, value: object, info: ValidationInfo) -> object:
-        """Parse the images of users and tools, and write a tool's result as JSON text if it is an object."""
+        """Convert the parts of other types. Only the images of users and tools can be shown."""
         role = info.data.get("role")
         if role in ("tool", "function"):
-            return parse_image_parts(object_as_text(value))
-        return parse_image_parts(value) if role == "user" else value
+            return read_result(value, _PART_TYPES)
+        if role == "assistant":
+            return read_answer(value, _PART_TYPES)
+        return read_parts(value, _PART_TYPES, images=role == "user")
 
     @model_validator(mode="after")
     def _check_role(self) -> Self:
@@ -176,7 +151,7 @@ class ChatMessage(Body):
         content: list[Part] = [self.content] if isinstance(self.content, str) else []
         thinking = ""
         if isinstance(self.content, list):
-            parts = [_kind_and_part(part) for part in self.content]
+            parts = [_kind_and_part(part) for part in self.content if not isinstance(part, Omitted) or part.text]
             thinking = "\n".join(str(part) for kind, part in parts if kind == "thinking")
             content = join_parts([part for kind, part in parts if kind != "thinking"], "\n")
         if not any(content):  # The message has no text and no image.
@@ -210,15 +185,60 @@ class Function(Body):
     parameters: dict[str, Any] | None = None
     strict: bool = False
 
+    def as_function(self) -> Tool:
+        return Tool(self.name, self.description, self.parameters, self.strict)
+
+
+class CustomGrammar(Body):
+    definition: str | None = None
+    syntax: SilentlyIgnored = None
+
+
+class CustomFormat(CustomGrammar):
+    """The format of a custom tool's input. A chat nests the grammar's fields, and the Responses API does not."""
+
+    type: Literal["text", "grammar"]
+    grammar: CustomGrammar | None = None
+
+
+class Custom(Body):
+    name: str = Field(min_length=1)
+    description: str | None = None
+    format: CustomFormat | None = None
+
+    def as_function(self) -> Tool:
+        grammar = (self.format.grammar or self.format).definition if self.format else None
+        return custom_tool(self.name, self.description, grammar)
+
 
 class ChatTool(Body):
-    type: Literal["function"] = "function"
-    function: Function
+    type: Literal["function", "custom"] = "function"
+    function: Function | None = None
+    custom: Custom | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _nest_custom_tool(cls, data: object) -> object:
+        """Accept a custom tool in the Responses API's layout, as editors that use both APIs send it."""
+        match data:
+            case {"type": "custom", "name": name, **fields} if "custom" not in fields:
+                return {"type": "custom", "custom": {"name": name, **fields}}
+        return data
+
+    @model_validator(mode="after")
+    def _check_content(self) -> Self:
+        if getattr(self, self.type) is None:  # Each type needs the field of the same name.
+            raise invalid("a tool of this type needs this field", self.type)
+        return self
+
+    @property
+    def definition(self) -> Function | Custom:
+        definition: Function | Custom = getattr(self, self.type)
+        return definition
 
 
-_FunctionTool = Annotated[ChatTool, refuse_other_types("function")]
-# A tool that the provider would run is omitted. The client relies on a "custom" tool, so that one stays and is refused.
-_ToolOrOmitted = Annotated[OmittedInstance | _FunctionTool, omit_hosted_tools("function", "custom")]
+_ClientTool = Annotated[ChatTool, refuse_other_types("function", "custom")]
+_ToolOrOmitted = Annotated[OmittedInstance | _ClientTool, omit_hosted_tools("function", "custom")]
 
 
 class AllowedTools(Body):
@@ -227,8 +247,9 @@ class AllowedTools(Body):
 
 
 class ChatToolChoice(Body):
-    type: Literal["function", "allowed_tools"] = "function"
+    type: Literal["function", "custom", "allowed_tools"] = "function"
     function: Function | None = None
+    custom: Custom | None = None
     allowed_tools: AllowedTools | None = None
 
     @model_validator(mode="after")
@@ -238,7 +259,12 @@ class ChatToolChoice(Body):
         return self
 
 
-_ToolChoiceObject = Annotated[ChatToolChoice, refuse_other_types("function", "allowed_tools")]
+_ToolChoiceObject = Annotated[ChatToolChoice, refuse_other_types("function", "custom", "allowed_tools")]
+
+
+class Thinking(Body):
+    type: Literal["enabled", "adaptive", "disabled"]
+    budget_tokens: Annotated[OmittedInstance | int | None, ignore_unless(Annotated[int, Field(ge=0)])] = None
 
 
 class TemplateFields(Body):
@@ -247,6 +273,10 @@ class TemplateFields(Body):
     tools: FailFastList[_ToolOrOmitted] | None = None
     functions: FailFastList[Function] | None = None
     reasoning_effort: Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"] | None = None
+
+    # Other providers' switches for thinking. They disagree on further values, so those are ignored and reported.
+    thinking: Annotated[OmittedInstance | Thinking | None, ignore_unless(Thinking)] = None
+    enable_thinking: Annotated[OmittedInstance | bool | None, ignore_unless(bool)] = None
 
     # vLLM's extensions
     add_generation_prompt: bool | None = None
@@ -264,15 +294,24 @@ class TemplateFields(Body):
         return self
 
     def conversation(self, messages: Sequence[ChatMessage]) -> Conversation:
-        functions = self.functions or [tool.function for tool in without_omitted(self.tools or ())]
+        functions = self.functions or [tool.definition for tool in without_omitted(self.tools or ())]
         documents = {"documents": self.documents} if self.documents else {}
         return Conversation(
             messages=[message.to_message() for message in messages],
-            tools=[Tool(tool.name, tool.description, tool.parameters, tool.strict) for tool in functions],
-            template_kwargs=reasoning_variables(self.reasoning_effort) | documents | self.chat_template_kwargs,
+            tools=[tool.as_function() for tool in functions],
+            template_kwargs=self._thinking_variables() | documents | self.chat_template_kwargs,
             add_generation_prompt=self.add_generation_prompt is not False,
             continue_final_message=self.continue_final_message,
         )
+
+    def _thinking_variables(self) -> dict[str, object]:
+        """Return the template's variables for thinking. As in the Messages API, a switch overrides the effort's."""
+        variables = reasoning_variables(self.reasoning_effort)
+        if isinstance(self.thinking, Thinking):
+            variables["enable_thinking"] = self.thinking.type != "disabled"
+        if isinstance(self.enable_thinking, bool):
+            variables["enable_thinking"] = self.enable_thinking
+        return variables
 
 
 class ChatBody(GenerationBody, TemplateFields):
@@ -326,8 +365,12 @@ class ChatBody(GenerationBody, TemplateFields):
     def to_request(self) -> InferenceRequest:
         """Translate the body. The inherited `shared_request` translates the fields that text completions have too."""
         tool_choice, allowed_tools = self._tool_choice()
+        request = self.shared_request(self.conversation(self.messages))
+        budget = self.thinking.budget_tokens if isinstance(self.thinking, Thinking) else None
+        if isinstance(budget, int) and request.thinking_token_budget is None:
+            request = replace(request, thinking_token_budget=budget, budget_param="thinking.budget_tokens")
         return replace(
-            self.shared_request(self.conversation(self.messages)),
+            request,
             max_tokens=self.max_completion_tokens or self.max_tokens,
             logprobs=self.top_logprobs if self.logprobs else None,
             tool_choice=tool_choice,
@@ -335,13 +378,19 @@ class ChatBody(GenerationBody, TemplateFields):
             parallel_tool_calls=self.parallel_tool_calls and not self.functions,  # The legacy API has only one call.
         )
 
+    def custom_tool_names(self) -> set[str]:
+        """Return the names of the tools whose input is free text."""
+        return {tool.definition.name for tool in without_omitted(self.tools or ()) if tool.type == "custom"}
+
     def _tool_choice(self) -> tuple[ToolChoice, list[str] | None]:
         """Return the tool choice, and the names of the tools to which the request restricts it, if it does."""
         # `function_call` is the legacy form of `tool_choice`, and applies only if that has its default.
         choice = self.function_call if self.function_call and self.tool_choice == "auto" else self.tool_choice
         match choice:
             case ChatToolChoice(type="allowed_tools", allowed_tools=AllowedTools(mode=mode, tools=tools)):
-                return mode, [tool.function.name for tool in without_omitted(tools)]
+                return mode, [tool.definition.name for tool in without_omitted(tools)]
+            case ChatToolChoice(type="custom", custom=Custom(name=name)):
+                return NamedTool(name), None
             case Function(name=name) | ChatToolChoice(function=Function(name=name)):
                 return NamedTool(name), None
         assert isinstance(choice, str)

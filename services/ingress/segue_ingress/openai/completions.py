@@ -17,6 +17,7 @@ from pydantic import Field, field_validator, model_validator
 from segue_ingress.http.endpoint import Exchange, JsonResponse
 from segue_ingress.http.fields import FailFastList, invalid, refuse_if_set
 from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.custom_calls import CustomCall
 from segue_ingress.inference.events import Delta, Finished, Json, Logprob, Started, TextDelta
 from segue_ingress.inference.generation import Generation, prepare
 from segue_ingress.inference.request import MAX_CHOICES, InferenceRequest
@@ -167,7 +168,7 @@ class _CompletionFormat:
         logprobs = started.prompt_logprobs
         return await offload(lambda: self._from_start(index, generated="", logprobs=logprobs), inline=not logprobs)
 
-    def delta(self, delta: Delta) -> Json:
+    def delta(self, delta: Delta | CustomCall) -> Json:
         assert isinstance(delta, TextDelta)  # Only a chat's output is parsed.
         return {"text": delta.text}
 

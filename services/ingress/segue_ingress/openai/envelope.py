@@ -7,12 +7,13 @@ APIs differ.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
 from segue_ingress.http.endpoint import Exchange
 from segue_ingress.http.responses import EventTemplate
+from segue_ingress.inference.custom_calls import CustomCall, CustomCallBuffer
 from segue_ingress.inference.events import Delta, Event, Finished, Json, KeepAlive, Logprob, Started
 from segue_ingress.inference.generation import Generation
 from segue_ingress.openai.request_fields import GenerationBody, StreamOptions
@@ -28,8 +29,8 @@ class ChunkFormat(Protocol):
     async def opening(self, index: int, started: Started) -> Json | None:
         """Return the fields of the first chunk of the choice with this index."""
 
-    def delta(self, delta: Delta) -> Json | None:
-        """Return the fields for more text, reasoning or a part of a call."""
+    def delta(self, delta: Delta | CustomCall) -> Json | None:
+        """Return the fields for more text, reasoning, a part of a function's call or a custom tool's whole call."""
 
     def keep_alive(self, index: int) -> Json:
         """Return the fields of an empty chunk, which keeps an idle connection open."""
@@ -95,7 +96,7 @@ class _StreamedChoice:
     """
 
     reported_tokens: int = 0
-    kind: type[Delta] | None = None
+    kind: type[Delta | CustomCall] | None = None
     template: EventTemplate | None = None
 
 
@@ -108,6 +109,7 @@ class ChunkStream:
         header: The fields with which every chunk begins.
         chunks: Formats the choices.
         first_fields: More fields for the first chunk only.
+        custom_tools: The names of the tools whose input is free text.
     """
 
     def __init__(
@@ -117,6 +119,7 @@ class ChunkStream:
         header: Json,
         chunks: ChunkFormat,
         first_fields: Json | None = None,
+        custom_tools: Collection[str] = (),
     ) -> None:
         self._generation = generation
         self._response = generation.exchange.response
@@ -125,6 +128,7 @@ class ChunkStream:
         self._chunks = chunks
         self._first_fields = first_fields or {}
         self._choices = [_StreamedChoice() for _ in generation.choices]
+        self._custom_calls = [CustomCallBuffer(custom_tools) for _ in generation.choices] if custom_tools else []
         self._cached_tokens: dict[int, int] = {}  # By the prompt's index: the lowest count of its started choices.
         options = _FORCED_USAGE if generation.model.tokenizer.force_include_usage else body.stream_options
         self._options = options
@@ -134,7 +138,8 @@ class ChunkStream:
     async def run(self) -> None:
         """Run the generation and end the stream."""
         body = self._body
-        finished = await self._generation.run(self._header["id"], self._on_event, stream=True, on_start=self._open)
+        on_event = self._hold_custom_calls if self._custom_calls else self._on_event
+        finished = await self._generation.run(self._header["id"], on_event, stream=True, on_start=self._open)
         if self._options.include_usage:
             self._response.add_event({**self._header, "choices": [], **usage_fields(finished, body.n)})
         self._response.add_event("[DONE]")
@@ -146,7 +151,11 @@ class ChunkStream:
         self._cached_tokens[prompt_index] = min(earlier_count, started.cached_tokens)
         self._send(index, await self._chunks.opening(index, started))
 
-    def _on_event(self, index: int, event: Event) -> None:
+    def _hold_custom_calls(self, index: int, event: Event) -> None:
+        for ready in self._custom_calls[index].feed(event):
+            self._on_event(index, ready)
+
+    def _on_event(self, index: int, event: Event | CustomCall) -> None:
         state = self._choices[index]
         match event:
             # The fast path, for a delta of the same type as the one before it.
@@ -167,9 +176,9 @@ class ChunkStream:
                 state.kind = type(event)
                 state.template = self._template(index, event)
 
-    def _template(self, index: int, delta: Delta) -> EventTemplate | None:
+    def _template(self, index: int, delta: Delta | CustomCall) -> EventTemplate | None:
         """Return the chunk for the deltas that continue this one, unless they differ in more than their text."""
-        if isinstance(delta, ToolCallStart) or not self._only_text_varies:
+        if isinstance(delta, ToolCallStart | CustomCall) or not self._only_text_varies:
             return None
         fields = self._chunks.delta(replace(delta, text=EventTemplate.TEXT))
         return EventTemplate(self._chunk(index, [self._choice(index, fields)])) if fields else None

@@ -15,10 +15,11 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import Literal
 
+from segue_ingress.conversation.custom_tools import custom_arguments
 from segue_ingress.conversation.messages import Message, Part, Role, ToolCall, join_parts
 from segue_ingress.inference.events import Json
 from segue_ingress.responses.items import image_of
-from segue_ingress.responses.tools import custom_arguments, function_name
+from segue_ingress.responses.tools import function_name
 
 
 def role_of(item: Json) -> Role:
@@ -66,7 +67,9 @@ def _assistant_message(items: Iterable[Json]) -> Message:
     separator = ""
     for item in items:
         if item["type"] == "message":
-            content.append(separator + _joined_text(item["content"]))
+            parts = item["content"]
+            content.append(separator + _joined_text([part for part in parts if part["type"] != "reasoning_text"]))
+            reasoning += [part["text"] for part in parts if part["type"] == "reasoning_text"]
         elif item["type"] == "reasoning":
             reasoning.append(_joined_text(item["content"] or item["summary"]))
         else:

@@ -17,13 +17,15 @@ The parser reads no `file_id`, so a client cannot refer to an image that way.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
 
 from segue.images import Image
+from segue_ingress.http.content_parts import read_answer, read_parts, read_result
 from segue_ingress.http.fields import Body, FailFastList, ImagePart, Omitted, SilentlyIgnored
-from segue_ingress.http.omissions import OmittedInstance, object_as_text, omit_other_types, parse_image_parts
+from segue_ingress.http.omissions import OmittedInstance, object_as_text, omit_other_types
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
 from segue_ingress.responses.tools import AnyTool, describe_tools
@@ -48,9 +50,17 @@ class ItemRefusal(Body):
     text: str = Field("", alias="refusal")
 
 
-_Part = Annotated[
-    OmittedInstance | Annotated[ItemText | ItemRefusal, Field(discriminator="type")],
-    omit_other_types("input_text", "output_text", "text", "reasoning_text", "summary_text", "refusal"),
+class ItemThinking(Body):
+    """Reasoning within an assistant's message, where other APIs have it."""
+
+    type: Literal["thinking"]
+    text: str = Field("", alias="thinking")
+
+
+_Part = OmittedInstance | Annotated[ItemText | ItemRefusal | ItemThinking, Field(discriminator="type")]
+_PART_TYPES = ("input_text", "output_text", "text", "refusal")
+_ReasoningParts = Annotated[
+    FailFastList[_Part], BeforeValidator(partial(read_answer, served=(*_PART_TYPES, "reasoning_text", "summary_text")))
 ]
 
 
@@ -78,19 +88,22 @@ class MessageItem(_Item):
     @classmethod
     def _read_content(cls, value: object, info: ValidationInfo) -> object:
         """Keep the images of a user's message. Those of other roles are omitted."""
-        return parse_image_parts(value) if info.data.get("role") == "user" else value
+        role = info.data.get("role")
+        if role == "assistant":
+            return read_answer(value, _PART_TYPES)
+        return read_parts(value, _PART_TYPES, images=role == "user")
 
     def to_json(self) -> Json:
         make_text = output_text if self.role == "assistant" else _input_text
         if isinstance(self.content, str):
             return self._json_with("role") | {"content": [make_text(self.content)]}
-        return self._json_with("role") | {"content": [_part_json(part, make_text) for part in self.content or ()]}
+        return self._json_with("role") | {"content": _parts_json(self.content or (), make_text)}
 
 
 class ReasoningItem(_Item):
     type: Literal["reasoning"]
-    content: FailFastList[_Part] = Field(default_factory=list)
-    summary: FailFastList[_Part] = Field(default_factory=list)
+    content: _ReasoningParts = Field(default_factory=list)
+    summary: _ReasoningParts = Field(default_factory=list)
     encrypted_content: str = ""
 
     def to_json(self) -> Json:
@@ -133,17 +146,13 @@ class CustomCallItem(_CallItem):
 class CallOutputItem(_Item):
     type: Literal["function_call_output", "custom_tool_call_output"]
     call_id: Identifier | None = None
-    output: Annotated[
-        str | FailFastList[_Part], BeforeValidator(object_as_text), BeforeValidator(parse_image_parts)
-    ] = ""
+    output: Annotated[str | FailFastList[_Part], BeforeValidator(partial(read_result, served=_PART_TYPES))] = ""
     name: SilentlyIgnored = None
     namespace: SilentlyIgnored = None
     caller: SilentlyIgnored = None
 
     def to_json(self) -> Json:
-        output = (
-            self.output if isinstance(self.output, str) else [_part_json(part, _input_text) for part in self.output]
-        )
+        output = self.output if isinstance(self.output, str) else _parts_json(self.output, _input_text)
         return self._json_with("call_id") | {"output": output}
 
 
@@ -236,10 +245,16 @@ def _input_text(text: str) -> Json:
     return {"type": "input_text", "text": text}
 
 
-def _part_json(part: ItemText | ItemRefusal | Omitted, make_text: Callable[[str], Json]) -> Json:
-    if isinstance(part, ImagePart):  # This is a subclass of `Omitted`.
-        return {"type": "input_image", "pending": part}
-    return make_text(part.text)
+def _parts_json(parts: Sequence[_Part], make_text: Callable[[str], Json]) -> list[Json]:
+    entries: list[Json] = []
+    for part in parts:
+        if isinstance(part, ImagePart):
+            entries.append({"type": "input_image", "pending": part})
+        elif isinstance(part, ItemThinking):
+            entries.append({"type": "reasoning_text", "text": part.text})
+        elif part.text or not isinstance(part, Omitted):
+            entries.append(make_text(part.text))
+    return entries
 
 
 def image_entries(item: Json) -> list[Json]:

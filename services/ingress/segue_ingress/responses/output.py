@@ -14,9 +14,8 @@ This is a content event of a message:
 
 Only one item is open at a time. A response that is not streamed is built in the same way, and its events are dropped.
 
-A `custom_tool_call` has free text as its `input`, which the model writes as the arguments `{"input": "..."}` and which
-is unwrapped here. Free text cannot be retracted, so such a call is held back until it is complete, and is left out
-otherwise.
+A `custom_tool_call` has free text as its `input`, which the model writes as the arguments `{"input": "..."}`.
+`inference.custom_calls` holds such a call back until it is complete, and it is left out otherwise.
 
 Many clients show only a summary of reasoning. If the request asks for a summary, the item gets the whole reasoning as
 its summary. Only the summary's events are sent then, because a client that reads both kinds would show the text twice.
@@ -30,12 +29,13 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from segue_ingress.errors import ApiError
+from segue_ingress.inference.custom_calls import CustomCall, CustomCallBuffer
 from segue_ingress.inference.events import Event, Finished, Json, KeepAlive, Logprob, Started
 from segue_ingress.inference.packed_reasoning import pack_reasoning
 from segue_ingress.parsing.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
 from segue_ingress.responses.items import output_text
 from segue_ingress.responses.records import output_item_id
-from segue_ingress.responses.tools import CallTarget, custom_input
+from segue_ingress.responses.tools import CallTarget
 
 DONE = "[DONE]"
 """Open Responses ends every stream with it, and OpenAI's SDKs accept it."""
@@ -144,9 +144,8 @@ class ResponseBuilder:
         self._started = False
         self._output: list[Json] = []  # The closed items.
         self._item: _OpenItem | None = None
-        # The call of a custom tool that is being generated. The item before it stays open, for `_keep_alive`.
-        self._held_call: ToolCallStart | None = None
-        self._held_arguments: list[str] = []
+        # While this holds a call back, the item before the call stays open, for `_keep_alive`.
+        self._custom_calls = CustomCallBuffer({name for name, target in style.targets.items() if target.custom})
         self._logprobs = logprobs
         self._consumed_logprobs = 0  # How many of them were sent with earlier deltas, or skipped.
 
@@ -156,18 +155,22 @@ class ResponseBuilder:
 
     def feed(self, event: Event) -> list[Json]:
         """Return the stream events that `event` causes. The last event of all comes from `final_event`."""
-        return list(self._translate(event))
+        events = [translated for ready in self._custom_calls.feed(event) for translated in self._translate(ready)]
+        if isinstance(event, ToolCallArguments) and self._custom_calls.is_holding:
+            self._consumed_logprobs = len(self._logprobs)
+        return events
 
     def finish(self, finished: Finished, now_s: int, *, cancelled: bool = False) -> Iterator[Json]:
         """Close the last item, yield its events, and complete `response` as of the Unix time `now_s`."""
         expects_answer = self._style.has_output and not cancelled
         cut_short = expects_answer and finished.finish_reason == "length"
         status = "incomplete" if cut_short or cancelled else "completed"
-        omits_call = finished.retracted and self._held_call is not None
+        omits_call = finished.retracted and self._custom_calls.is_holding
         if omits_call:
             yield from self._close_item("completed")
         else:
-            yield from self._release_held_call()
+            for call in self._custom_calls.release():
+                yield from self._open_custom_call(call)
         is_empty = self._item is None and not self._output
         if expects_answer and is_empty:  # An empty answer is still a turn of the conversation.
             yield from self._ensure_text_item("message", role="assistant")
@@ -205,9 +208,7 @@ class ResponseBuilder:
         self.response = as_failed(self.response, error) | {"output": self._output}
         return [event, self.final_event()]
 
-    def _translate(self, event: Event) -> Iterator[Json]:
-        if self._held_call and isinstance(event, TextDelta | ReasoningDelta | ToolCallStart):
-            yield from self._release_held_call()  # It is complete, because nothing follows a retracted call.
+    def _translate(self, event: Event | CustomCall) -> Iterator[Json]:
         match event:
             case Started() | KeepAlive() if not self._started:
                 self._started = True
@@ -226,12 +227,8 @@ class ResponseBuilder:
             case ReasoningDelta():
                 yield from self._ensure_text_item("reasoning", summary=[])
                 yield from self._append(event.text)
-            case ToolCallStart() if self._target(event).custom:
-                self._held_call = event
-                self._held_arguments = []
-            case ToolCallArguments() if self._held_call:
-                self._held_arguments.append(event.text)
-                self._consumed_logprobs = len(self._logprobs)
+            case CustomCall():
+                yield from self._open_custom_call(event)
             case ToolCallStart():
                 yield from self._open_call(event)
             case ToolCallArguments():
@@ -258,16 +255,12 @@ class ResponseBuilder:
         # An unknown tool is a function, whose call the client can refuse.
         return self._style.targets.get(call.name) or CallTarget(call.name)
 
-    def _release_held_call(self) -> Iterator[Json]:
-        """Open the item of the held call, if there is one, and send its whole input."""
-        if self._held_call is None:
-            return
-        yield from self._open_call(self._held_call)
-        self._held_call = None
+    def _open_custom_call(self, call: CustomCall) -> Iterator[Json]:
+        """Open the item of a custom tool's call, and send its whole input."""
+        yield from self._open_call(call.start)
         assert self._item is not None
-        text = custom_input("".join(self._held_arguments))
-        self._item.pieces.append(text)
-        yield self._delta(text)
+        self._item.pieces.append(call.input)
+        yield self._delta(call.input)
 
     def _open_call(self, call: ToolCallStart) -> Iterator[Json]:
         target = self._target(call)

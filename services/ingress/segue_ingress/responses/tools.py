@@ -1,12 +1,11 @@
 """The tools of the Responses API, and their translation to the plain functions that chat templates know.
 
-As in vLLM, a tool in a namespace is shown to the model as `namespace__name`. A custom tool, whose input is free text,
-is shown as a function with the single string parameter `input`.
+As in vLLM, a tool in a namespace is shown to the model as `namespace__name`. `conversation.custom_tools` translates
+a custom tool, whose input is free text.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
@@ -14,7 +13,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from segue_ingress.conversation.constraints import NamedTool, ToolChoice
-from segue_ingress.conversation.json_text import parse_json
+from segue_ingress.conversation.custom_tools import custom_tool
 from segue_ingress.conversation.messages import Tool
 from segue_ingress.http.fields import Body, FailFastList, SilentlyIgnored, invalid, refuse_if_set, refuse_other_types
 from segue_ingress.http.omissions import (
@@ -28,12 +27,6 @@ from segue_ingress.inference.events import Json
 
 Name = Annotated[str, Field(min_length=1, max_length=256)]
 
-_CUSTOM_PARAMETERS = {
-    "type": "object",
-    "properties": {"input": {"type": "string"}},
-    "required": ["input"],
-    "additionalProperties": False,
-}
 _REQUIRED_KEYS: dict[str, Json] = {
     "function": {"description": None, "parameters": None},
     "namespace": {"description": ""},
@@ -81,10 +74,7 @@ class CustomTool(_CallableTool):
     format: CustomToolFormat | None = None
 
     def as_function(self, name: str) -> Tool:
-        description = self.description or ""
-        if self.format and self.format.definition:
-            description += f"\nThe input must follow this grammar:\n{self.format.definition}"
-        return Tool(name, description.strip() or None, _CUSTOM_PARAMETERS)
+        return custom_tool(name, self.description, self.format.definition if self.format else None)
 
 
 class NamespaceTool(Body):
@@ -182,24 +172,3 @@ def describe_choice(choice: AnyToolChoice) -> str | Json:
 def function_name(name: str, namespace: str | None) -> str:
     """Return the name under which the model knows a tool."""
     return f"{namespace}__{name}" if namespace else name
-
-
-def custom_arguments(text: str) -> str:
-    """Wrap a custom tool's input as function arguments."""
-    return json.dumps({"input": text}, ensure_ascii=False)
-
-
-def custom_input(arguments: str) -> str:
-    """Unwrap a custom tool's input, also from a single key of another name. Other arguments are returned whole.
-
-    >>> custom_input('{"input": "ls"}'), custom_input('{"command": "ls"}'), custom_input('{"a": 1, "b": 2}')
-    ('ls', 'ls', '{"a": 1, "b": 2}')
-    """
-    try:
-        parsed = parse_json(arguments)
-    except ValueError:
-        return arguments
-    if not isinstance(parsed, dict):
-        return arguments
-    text = next(iter(parsed.values())) if len(parsed) == 1 else parsed.get("input")
-    return text if isinstance(text, str) else arguments

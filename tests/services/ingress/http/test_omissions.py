@@ -94,6 +94,9 @@ async def test_hosted_tools_are_left_out_and_named(harness: Harness, api: str) -
         (RESPONSES, {"context_management": [], "personality": "none"}, None),
         (MESSAGES, {"tools": [FUNCTION[MESSAGES] | {"allowed_callers": ["code_execution", "direct"]}]}, None),
         (CHAT, {"verbosity": "low"}, "verbosity"),
+        (CHAT, {"thinking": {"type": "auto"}, "enable_thinking": "no"}, "thinking, enable_thinking"),
+        (CHAT, {"thinking": {"type": "enabled", "budget_tokens": -1}}, "thinking.budget_tokens"),
+        (CHAT, {"thinking": {}, "enable_thinking": ""}, None),
         (RESPONSES, {"text": {"verbosity": "low"}}, "text.verbosity"),
         (RESPONSES, {"reasoning": {"context": "all_turns"}}, "reasoning.context"),
     ],
@@ -218,7 +221,7 @@ CUSTOM_CALL = {"id": "c", "type": "custom", "custom": {"name": "patch", "input":
 @pytest.mark.parametrize(
     ("api", "entry", "shown", "named"),
     [
-        *((api, {"role": "user", "content": [{"type": "new"}]}, MEDIA_NOTE, "content[].new") for api in APIS),
+        *((api, {"role": "user", "content": [{"type": "new"}]}, '{"type": "new"}', "") for api in APIS),
         *((api, {"role": "assistant", "content": None}, "", "") for api in APIS),
         *((api, {"role": role, "content": []}, "", "") for api in APIS for role in ("user", "system")),
         *((api, {"role": "user", "content": [text("") | {"text": None}, text("shown")]}, "shown", "") for api in APIS),

@@ -28,7 +28,8 @@ chat_types = pytest.importorskip("openai.types.chat")
 
 Json = dict[str, Any]
 TEMPLATE = """{% for message in messages %}<start_of_turn>{{ message | tojson }}<end_of_turn>{% endfor %}
-{{ reasoning_effort }} {{ documents }} {{ mood }}{% if add_generation_prompt %}<start_of_turn>{% endif %}
+{{ reasoning_effort }} {{ enable_thinking }} {{ documents }} {{ mood }}
+{%- if add_generation_prompt %}<start_of_turn>{% endif %}
 {# Reasoning goes between <think> and </think>. #}"""
 OUTPUT = '<think>hm</think>a<pad>b<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call>'
 USER = {"role": "user", "content": "hi"}
@@ -39,6 +40,9 @@ TOOLS = [{"type": "function", "function": FUNCTION | {"strict": True}}, {"type":
 CALL = {"name": "f", "arguments": '{"x": 1}'}
 CALLED = {"role": "assistant", "tool_calls": [{"id": "c1", "type": "function", "function": CALL}]}
 CUSTOM_CALL = {"id": "c1", "type": "custom", "custom": {"name": "f", "input": "x"}}
+GRAMMAR: Json = {"type": "grammar", "grammar": {"syntax": "regex", "definition": "a+"}}
+CUSTOM = {"type": "custom", "custom": {"name": "c", "description": "d", "format": GRAMMAR}}
+CUSTOM_CHOICE = {"type": "custom", "custom": {"name": "c"}}
 ALLOWED = {"type": "allowed_tools", "allowed_tools": {"mode": "required", "tools": TOOLS[:1]}}
 FORMAT = {"type": "json_schema", "json_schema": {"name": "n", "description": "d", "schema": SCHEMA, "strict": True}}
 STREAM_OPTIONS = {"include_usage": True, "continuous_usage_stats": True, "include_obfuscation": False}
@@ -103,6 +107,8 @@ CHAT = {
         **alone(max_completion_tokens=2, logprobs=True, reasoning_effort="low", documents=[{"text": "d"}]),
         **alone(add_generation_prompt=False, chat_template_kwargs={"mood": "calm"}, add_special_tokens=True),
         **alone(include_reasoning=False, return_prompt_text=True, thinking_token_budget=1),
+        **alone(enable_thinking=False, thinking={"type": "disabled"}),
+        **within("thinking", "budget_tokens", thinking={"type": "enabled", "budget_tokens": 1}),
         **within("response_format.json_schema", "name description", response_format=FORMAT),
         **within("", "top_logprobs", logprobs=True, top_logprobs=2),
         **within("", "return_tokens_as_token_ids", logprobs=True, return_tokens_as_token_ids=True),
@@ -119,6 +125,8 @@ CHAT = {
         **within("messages.tool_calls.custom", "name input", messages=assistant(tool_calls=[CUSTOM_CALL])),
         **within("tools.function", "name description parameters", tools=TOOLS[:1]),
         **within("tools.function", "strict", tools=TOOLS[:1], tool_choice="required"),
+        **within("tools.custom", "name description format.grammar.definition", tools=[CUSTOM]),
+        **within("tool_choice.custom", "name", tools=[*TOOLS, CUSTOM], tool_choice=CUSTOM_CHOICE),
         **within("functions", "name description parameters", functions=[FUNCTION]),
         **within("", "function_call function_call.name", functions=[FUNCTION], function_call={"name": "f"}),
         **within("", "tool_choice tool_choice.function.name", tools=TOOLS, tool_choice=TOOLS[1]),
@@ -131,6 +139,7 @@ CHAT = {
         **alone(modalities=["text"], tools=[], functions=[], tool_choice="none", top_logprobs=0),
         **alone(audio={"voice": "v"}, chat_template="", moderation={}),
         **alone(thinking_token_budget=-1),
+        **within("tools.custom.format.grammar", "syntax", tools=[CUSTOM]),
         **within("messages", "annotations parsed", messages=assistant(content="x", annotations=[], parsed={})),
         "messages.content.prompt_cache_breakpoint": {"messages": part("text", "x", prompt_cache_breakpoint={})},
         # The generic tool prompt pairs results with calls by their order.
@@ -144,8 +153,6 @@ CHAT = {
             f"messages.content.{kind}": {"messages": [USER | {"content": [{"type": kind, kind: {}}]}]}
             for kind in ("image_url", "input_audio", "file")
         },
-        "tools.custom": {"tools": [{"type": "custom", "custom": {"name": "c"}}]},
-        "tool_choice.custom": {"tool_choice": {"type": "custom", "custom": {"name": "c"}}},
     },
 }
 COMPLETION = {
@@ -252,6 +259,15 @@ async def test_refused_field_is_named(harness: Harness, api: str, path: str) -> 
         ({"messages": assistant(content=["a", "b"])}, {"messages": assistant(content="a\nb")}),
         ({"messages": assistant(content=[{"type": "input_text", "text": "a"}])}, {"messages": part("text", "a")}),
         ({"messages": assistant(content=[{"type": "output_text", "text": "a"}])}, {"messages": part("text", "a")}),
+        ({"enable_thinking": False}, {"chat_template_kwargs": {"enable_thinking": False}}),
+        ({"thinking": {"type": "disabled"}}, {"enable_thinking": False}),
+        ({"thinking": {"type": "adaptive"}}, {"enable_thinking": True}),
+        ({"thinking": {"type": "enabled", "budget_tokens": 1}}, {"enable_thinking": True, "thinking_token_budget": 1}),
+        ({"enable_thinking": False, "chat_template_kwargs": {"enable_thinking": True}}, {"enable_thinking": True}),
+        (
+            {"tools": [{"type": "custom", "name": "c", "format": GRAMMAR["grammar"] | {"type": "grammar"}}]},
+            {"tools": [{"type": "custom", "custom": {"name": "c", "format": GRAMMAR}}]},
+        ),
         ({"messages": part("thinking", "r")}, {"messages": assistant(reasoning="r")}),
         (
             {"messages": assistant(tool_calls=[{"id": "c1", "function": CALL | {"arguments": {"x": 1}}}])},

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue_ingress.responses.tools import custom_input
+from segue_ingress.conversation.custom_tools import custom_input
 
 
 @pytest.mark.parametrize("arguments", ['{"patch": "a"}', '{"input": "a", "path": "b"}'])
