@@ -39,10 +39,10 @@ async def api(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Api]:
 
 
 async def choices(api: Api, stream: bool, **fields: Any) -> list[Any]:
-    """Send a chat through OpenAI's SDK, which validates every response and chunk."""
+    """Send a chat through OpenAI's SDK. Its types for chunks lack `custom`, so a stream is not validated."""
     url = api.http.base_url.join("/v1")
     fields = {"model": "m", "messages": [QUESTION], "tools": TOOLS} | fields
-    async with openai.AsyncOpenAI(base_url=str(url), api_key="none", _strict_response_validation=True) as client:
+    async with openai.AsyncOpenAI(base_url=str(url), api_key="none", _strict_response_validation=not stream) as client:
         if not stream:
             return list((await client.chat.completions.create(**fields)).choices)
         async with client.chat.completions.stream(**fields) as events:
