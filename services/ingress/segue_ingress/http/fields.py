@@ -45,7 +45,9 @@ T = TypeVar("T")
 IGNORED_FIELDS_HEADER = "x-segue-ignored-fields"
 _MAX_CACHE_SALT_CHARACTERS = 1_024
 _BLANKS: tuple[object, ...] = (None, "", [], {}, [""])
-MEDIA_NOTE = "[An image or file was left out here, because this model cannot read it.]"
+NOTE_INSTRUCTION = "If asked about it, say that you could not read the attachment, and do not guess."
+"""The end of every note for media. Without it, a small model invents the attachment's content."""
+MEDIA_NOTE = f"[An image or file was left out here, because this model cannot read it. {NOTE_INSTRUCTION}]"
 
 FailFastList = Annotated[list[T], Field(fail_fast=True)]
 """A list whose validation stops at the first bad item. Otherwise pydantic builds an error for each of them."""

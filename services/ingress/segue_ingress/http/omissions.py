@@ -27,7 +27,7 @@ from pydantic_core.core_schema import is_instance_schema
 
 from segue_ingress.conversation.messages import Part
 from segue_ingress.errors import abbreviate, bad_request
-from segue_ingress.http.fields import MEDIA_NOTE, ImagePart, Omitted, invalid, refusal
+from segue_ingress.http.fields import MEDIA_NOTE, NOTE_INSTRUCTION, ImagePart, Omitted, invalid, refusal
 from segue_ingress.http.json_limits import count_characters
 
 OmittedInstance = Annotated[Omitted, GetPydanticSchema(lambda *_: is_instance_schema(Omitted)), SkipJsonSchema()]
@@ -95,7 +95,7 @@ def leave_out(image: ImagePart, reason: str, *, text_only: bool = False) -> None
 
 def image_note(reason: str) -> str:
     """Return the text that takes the place of an image. `reason` is a clause."""
-    return f"[An image was left out here, because {reason}.]"
+    return f"[An image was left out here, because {reason}. {NOTE_INSTRUCTION}]"
 
 
 def text_or_image(block: Any) -> Part:
