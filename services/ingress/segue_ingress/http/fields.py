@@ -46,7 +46,7 @@ IGNORED_FIELDS_HEADER = "x-segue-ignored-fields"
 _MAX_CACHE_SALT_CHARACTERS = 1_024
 _BLANKS: tuple[object, ...] = (None, "", [], {}, [""])
 NOTE_INSTRUCTION = "If asked about it, say that you could not read the attachment, and do not guess."
-"""The end of every note for media. Without it, a small model invents the attachment's content."""
+"""The end of the note for media that the model has not seen. Without it, a small model invents the content."""
 MEDIA_NOTE = f"[An image or file was left out here, because this model cannot read it. {NOTE_INSTRUCTION}]"
 
 FailFastList = Annotated[list[T], Field(fail_fast=True)]

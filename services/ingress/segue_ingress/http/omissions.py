@@ -77,25 +77,32 @@ def omit_hosted_tools(*served: str) -> BeforeValidator:
     return omit_if(is_hosted)
 
 
-def leave_out(image: ImagePart, reason: str, *, text_only: bool = False) -> None:
+def leave_out(image: ImagePart, reason: str, *, text_only: bool = False, was_seen: bool = False) -> None:
     """Replace an image with a note, or raise `ApiError` (400) if `check_new_message` has marked it as required.
 
     Args:
         image: The image. Its `shown` becomes the note.
         reason: A clause that says why it cannot be used.
         text_only: Whether the model takes no images at all, in which case the note is the general one for media.
+        was_seen: As for `image_note`.
     """
     if image.param:
         message = f"The {image.type} in '{image.param}' cannot be used, because {reason}; send a message without it."
         if text_only:
             raise bad_request(message, f"{image.param}.type", "unsupported_parameter")
         raise bad_request(message, image.param, "invalid_image")
-    image.shown = MEDIA_NOTE if text_only else image_note(reason)
+    image.shown = MEDIA_NOTE if text_only else image_note(reason, was_seen=was_seen)
 
 
-def image_note(reason: str) -> str:
-    """Return the text that takes the place of an image. `reason` is a clause."""
-    return f"[An image was left out here, because {reason}. {NOTE_INSTRUCTION}]"
+def image_note(reason: str, *, was_seen: bool = False) -> str:
+    """Return the text that takes the place of an image.
+
+    Args:
+        reason: A clause that says why it is left out.
+        was_seen: Whether it is one of the many oldest images, whose content the model may know from earlier turns.
+    """
+    instruction = "" if was_seen else f" {NOTE_INSTRUCTION}"
+    return f"[An image was left out here, because {reason}.{instruction}]"
 
 
 def text_or_image(block: Any) -> Part:

@@ -157,7 +157,7 @@ class RequestImages:
 
         too_many = f"its message has {new} images, and the limit is {MAX_IMAGES}"
         for part in self.parts[:left_out]:
-            leave_out(part, too_many if part.is_new else _TOO_OLD)
+            leave_out(part, too_many if part.is_new else _TOO_OLD, was_seen=not part.is_new)
         return left_out
 
     def _shown_by_digest(self) -> dict[str, ImagePart]:

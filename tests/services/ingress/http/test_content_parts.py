@@ -145,5 +145,5 @@ def test_an_image_from_an_mcp_tool_can_be_shown() -> None:
     assert isinstance(content, list) and isinstance(content[0], ImagePart) and content[0].data == PNG["data"]
 
 
-def test_every_note_tells_the_model_what_to_say() -> None:
+def test_a_note_tells_the_model_what_to_say() -> None:
     assert all("could not read the attachment" in note for note in (MEDIA_NOTE, image_note("it is damaged")))
