@@ -91,7 +91,8 @@ def read_answer(content: object, served: Collection[str]) -> object:
 
 
 def _read_part(part: _Object, served: Collection[str], *, images: bool) -> object:
-    if _is_served(part, served) or not isinstance(part.get("type"), str | None):  # The API validates or refuses it.
+    is_malformed = not part or not isinstance(part.get("type"), str | None)
+    if is_malformed or _is_served(part, served):  # The API refuses or validates it.
         return part
     text = _text_of(part)
     if text is not None:

@@ -294,11 +294,11 @@ class TemplateFields(Body):
         return self
 
     def conversation(self, messages: Sequence[ChatMessage]) -> Conversation:
-        functions = self.functions or [tool.definition for tool in without_omitted(self.tools or ())]
+        tools = [tool.definition for tool in without_omitted(self.tools or ())]
         documents = {"documents": self.documents} if self.documents else {}
         return Conversation(
             messages=[message.to_message() for message in messages],
-            tools=[tool.as_function() for tool in functions],
+            tools=[tool.as_function() for tool in self.functions or tools],
             template_kwargs=self._thinking_variables() | documents | self.chat_template_kwargs,
             add_generation_prompt=self.add_generation_prompt is not False,
             continue_final_message=self.continue_final_message,
