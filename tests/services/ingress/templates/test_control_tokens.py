@@ -90,7 +90,7 @@ def test_spelt_tokens_get_the_usual_ids_of_their_characters() -> None:
     ],
 )
 def test_templates_may_transform_client_text(source: str, value: Any, expected: str) -> None:
-    model = tool_model("{% if x is defined %}" + source + "{% endif %}")
+    model = tool_model("{% if x is defined %}" + source + "{% else %}{{ messages }}{% endif %}")
     assert_plain(model, encode(model, Conversation([], template_kwargs={"x": value})), expected)
 
 

@@ -127,7 +127,7 @@ async def test_muses_call_to_a_forbidden_tool_does_not_become_one_to_an_allowed_
 
 
 async def test_a_refusal_that_no_rewrite_avoids_is_a_400(tmp_path: Path) -> None:
-    template = "{% if messages[-1].content == 'hi' %}{{ raise_exception('speak French') }}{% endif %}"
+    template = "{% if messages[-1].content == 'hi' %}{{ raise_exception('speak French') }}{% endif %}{{ messages }}"
     folder = write_folder(tmp_path, byte_level(), chat_template=template)
     async with running(folder, generates([])) as harness:
         response = await harness.chat()
