@@ -17,7 +17,7 @@ from pydantic import ValidationError
 from segue.models.bundle import read_template
 from segue.models.errors import ModelFilesError
 from segue_cli.embedded.models import ModelUnavailableError
-from segue_ingress.templates.jinja import JinjaTemplate
+from segue_ingress.templates.validity import check_source
 from segue_worker.settings import WorkerSettings
 
 
@@ -77,7 +77,7 @@ def _check_setting(setting: str, value: str, given_as: str) -> None:
 def _check_chat_template(template: Path | str) -> None:
     """Fail the start for a template that the ingress would refuse. The cluster would otherwise report ready."""
     try:
-        JinjaTemplate(read_template(template).decode("utf-8-sig"), special_tokens={})
+        check_source(read_template(template).decode("utf-8-sig"))
     except (ModelFilesError, ValueError) as error:
         name = template if isinstance(template, Path) else "text"
         raise ModelUnavailableError(f"the chat template {name} is unusable: {error}") from None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from segue_cli.embedded.model_options import settings_by_model
@@ -35,3 +37,10 @@ def test_each_model_gets_its_own_settings() -> None:
 def test_a_wrong_argument_is_explained(option: str, argument: str, message: str) -> None:
     with pytest.raises(ModelUnavailableError, match=f"^{option} .*{message}"):
         settings_by_model({option: [argument]}, ["a"])
+
+
+def test_a_file_that_shows_no_user_message_is_no_chat_template(tmp_path: Path) -> None:
+    file = tmp_path / "chat.jinja"
+    file.write_text("404: Not Found")
+    with pytest.raises(ModelUnavailableError, match=r"chat\.jinja is unusable: it leaves out the user's message"):
+        settings_by_model({"--chat-template": [f"a={file}"]}, ["a"])
