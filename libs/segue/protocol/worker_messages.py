@@ -363,7 +363,6 @@ class LateStep:
 
     model: str
     tenant: str
-    has_lost_its_cache: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 For each `PlanRequested` effect, a background task takes these steps:
 
 1. It resolves the model name to its variants.
-2. It hashes the prompt for each variant.
+2. It hashes the prompt for each variant, unless a deferred request brings the hashes of its previous plan.
 3. It runs `routing.steps.plan_steps`, which ranks the workers and may ask which of the prompt's chunks are in S3. The
    task looks that up in the catalog, and waits for the answer no longer than the lookup's budget.
 4. If the model has no ready worker, `routing.coverage` decides how long the request may wait for one.
@@ -221,7 +221,7 @@ class Planner:
         """Plan the request, waiting at most `budget_s` in total for the catalog, plus an allowance for each token."""
         request = effect.request
         deadline_ms = now_ms() + budget_s * 1_000
-        prompts = _hash_for_variants(models, request)
+        prompts = _hash_for_variants(models, request, effect.hashed)
         revision = 0
         steps = plan_steps(
             request,
@@ -249,7 +249,7 @@ class Planner:
                 step.answer = await self._lookups.has_more(step.prompt, request, step.tokens, budget_s)
             step = next(steps)
             budget_s = max(0.0, deadline_ms - now_ms()) / 1_000
-        return replace(step, revision=revision)
+        return replace(step, revision=revision, hashed=tuple(prompts))
 
     def _has_ready_worker(self, request: GenerationRequest, models: Sequence[Model]) -> bool:
         """Return whether a live worker that is not draining has one of these variants and the request's tokenizer."""
@@ -293,12 +293,15 @@ def _has_free_capacity(plan: Plan, avoid: Collection[str]) -> bool:
     return plan.ranked[0].candidate.worker not in avoid and not needs_preemption
 
 
-def _hash_for_variants(models: Sequence[Model], request: GenerationRequest) -> list[HashedPrompt]:
+def _hash_for_variants(
+    models: Sequence[Model], request: GenerationRequest, known: Sequence[HashedPrompt]
+) -> list[HashedPrompt]:
     """Return the prompt's chain of chunk hashes for each variant, leaving out any for which hashing fails."""
     prompts = []
     for model in models:
+        earlier = next((prompt for prompt in known if prompt.model == model), None)
         try:
-            prompts.append(hash_prompt(model, request))
+            prompts.append(earlier or hash_prompt(model, request))
         except IdentityError as error:
             log.error("cannot hash the prompt for a model variant", fingerprint=model.fingerprint, reason=str(error))
     return prompts

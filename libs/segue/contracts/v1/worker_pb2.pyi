@@ -341,14 +341,12 @@ class Pace(_message.Message):
     def __init__(self, step_ms: _Optional[float] = ..., slowdown: _Optional[float] = ..., age_ms: _Optional[float] = ...) -> None: ...
 
 class LateStep(_message.Message):
-    __slots__ = ("model", "tenant", "has_lost_its_cache")
+    __slots__ = ("model", "tenant")
     MODEL_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
-    HAS_LOST_ITS_CACHE_FIELD_NUMBER: _ClassVar[int]
     model: str
     tenant: str
-    has_lost_its_cache: bool
-    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., has_lost_its_cache: _Optional[bool] = ...) -> None: ...
+    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ...) -> None: ...
 
 class MeasureRequest(_message.Message):
     __slots__ = ("replaces_costs",)

@@ -16,7 +16,9 @@ The machine leaves each of these policies to a module of its own:
     holds             Which workers take no new requests, because a stream waits for them.
     starvation        Which waiting requests get capacity reserved for them.
     offer_slots       How many unanswered offers a worker may have.
-    admission         Which requests are shed or deferred under overload.
+    admission         Whether a planned request goes on, by the next two rules.
+    tasks             Which steps of agents' tasks are deferred under overload.
+    shedding          Which new requests are refused.
     backlog           How long a new request would wait.
     handovers         When a stream moves off a worker that is leaving.
     quarantine        Which prompts may crash workers.

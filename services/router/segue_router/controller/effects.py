@@ -24,6 +24,7 @@ from segue_router.controller.events import DeadlineReached, OfferTimedOut, Reque
 from segue_router.controller.fair_queue import WaitReason
 from segue_router.controller.output import Output
 from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue_router.routing.match import HashedPrompt
 from segue_router.routing.suspects import Suspect
 
 FinalDelivery = CompletedDelivery | ErrorDelivery | CancelledDelivery
@@ -158,6 +159,7 @@ class PlanRequested:
         reserve_if_declined: The request is starved, so the plan should name a worker that reserves capacity for it.
         suspect: Set if the prompt may have crashed a worker.
         may_use_slow_worker: The request is about to be shed, so a worker that is suspended as slow is better than none.
+        hashed: The hashes of the request's previous plan, if they are still valid.
     """
 
     request_id: str
@@ -171,6 +173,7 @@ class PlanRequested:
     reserve_if_declined: bool = False
     suspect: Suspect | None = None
     may_use_slow_worker: bool = False
+    hashed: tuple[HashedPrompt, ...] = field(default=(), repr=False)
 
 
 @dataclass(frozen=True, slots=True)

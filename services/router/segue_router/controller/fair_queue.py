@@ -51,8 +51,9 @@ from cachetools import LRUCache
 from segue.protocol.common import WorkerProcess
 
 RECHECK_MS = 1_000.0
-"""How often a deferred request is planned again."""
+"""How often a deferred request is planned again, unless there are many."""
 
+_MAX_RECHECKS_PER_S = 20  # Plans run on the event loop that forwards tokens.
 _MAX_IDLE_SUBQUEUES = 4_096
 
 
@@ -170,6 +171,10 @@ class FairQueue:
     def mean_cost(self) -> float:
         """The mean `cost` of the queued requests, in tokens, or 0 if there are none."""
         return self._total_cost / max(1, len(self))
+
+    def recheck_ms(self) -> float:
+        """Return when to plan a deferred request again. Among many, some request soon finds any room."""
+        return max(RECHECK_MS, 1_000 * self.counts[WaitReason.DEFERRED] / _MAX_RECHECKS_PER_S)
 
     def get(self, request_id: str) -> Waiter | None:
         """Return a request's entry, or None if it is not queued."""

@@ -67,7 +67,7 @@ from segue.protocol.fences import Fence
 from segue.protocol.router_messages import CancelledDelivery, CompletedDelivery, ErrorDelivery, TokensDelivery
 from segue.protocol.worker_messages import Cancel, Offer, OfferReply, Result
 from segue_router.controller import retries
-from segue_router.controller.admission import Admission, Defer, Shed
+from segue_router.controller.admission import Admission, Defer
 from segue_router.controller.config import ROUTER_CONFIG, RouterConfig
 from segue_router.controller.effects import (
     CancelTimer,
@@ -117,6 +117,7 @@ from segue_router.controller.offer_slots import OfferSlots
 from segue_router.controller.output import UNBOUND, Output
 from segue_router.controller.quarantine import Quarantine, prompt_key
 from segue_router.controller.retries import Failures, NextOffer, RetryRule
+from segue_router.controller.shedding import Shed, without_capacity
 from segue_router.controller.starvation import StarvationClocks
 from segue_router.controller.state import Attempt, Attempts, Deadline, Handover, Phase, QueueWait, RequestState
 from segue_router.controller.validation import find_problem
@@ -525,8 +526,10 @@ class RouterMachine:
                 reserve_if_declined=clock is not None and clock.needs_reservation,
                 suspect=suspect,
                 may_use_slow_worker=self._now >= self.admission.shed_at_ms(state),
+                hashed=state.wait.hashed,
             )
         )
+        state.wait.hashed = ()  # After this plan, an attempt may change the tokens or the salt.
 
     def _on_planned(self, event: Planned) -> None:
         state = self._live_request(event.request_id)
@@ -651,9 +654,10 @@ class RouterMachine:
         match self.admission.judge(state, plan, self._now):
             case Shed() as verdict:
                 self._shed(state, verdict)
-            case Defer(timeout_ms):
+            case Defer(max_ms):
                 state.wait.no_worker_since_ms = None
-                self._enqueue(state, WaitReason.DEFERRED, timeout_ms=timeout_ms)
+                state.wait.hashed = plan.hashed
+                self._enqueue(state, WaitReason.DEFERRED, timeout_ms=min(max_ms, self._queue.recheck_ms()))
             case None:
                 return True
         return False
@@ -880,7 +884,7 @@ class RouterMachine:
         state.crashes.reset_after_progress()
         state.moves.prepared_worker = ""  # Later plans no longer prefer the successor of an earlier handover.
         self._quarantine.clear_suspect(state.prompt_key)
-        self.admission.on_wait_ended(state, self._now)
+        self.admission.on_wait_ended(state)
         if state.recomputation is not None and state.recomputation.process == attempt.process:
             self._nan_prefixes.add(state.recomputation.prefix, state.request.cache_salt)
             self._report_success(state, attempt)  # This clears the worker of all requests that the prefix has failed.
@@ -1195,7 +1199,7 @@ class RouterMachine:
             return
 
         self._begin_transition(state, Trigger.WAITED_TOO_LONG)
-        self._shed(state, self.admission.without_capacity())
+        self._shed(state, without_capacity(self.config.max_queue_wait_ms))
 
     def _on_starved(self, event: RequestStarved) -> None:
         state = self._live_request(event.request_id)
@@ -1508,7 +1512,7 @@ class RouterMachine:
 
         if state.plan.records or _needs_last_record(state, delivery):
             self._effects.append(RecordDecision(state.decision(self._now, delivery)))
-        self.admission.on_ended(state, self._now)
+        self.admission.on_ended(state)
         self._offer_slots.release_slot(state.request_id)
         self._leave_queue(state)
         self._holds.release(state)  # The next heartbeat wakes the requests that it has held back.

@@ -50,6 +50,7 @@ from segue_router.controller.output import Output
 from segue_router.controller.quarantine import CrashHistory
 from segue_router.controller.retries import Failures, NextOffer, RetryRule
 from segue_router.routing.feedback import AttemptMeasured
+from segue_router.routing.match import HashedPrompt
 from segue_router.routing.plan import Obstacle, Plan
 
 NO_USAGE = Usage()
@@ -284,6 +285,7 @@ class QueueWait:
     first_held_ms: float = math.inf  # When a hold first kept it from one of its candidates.
     held_candidate: Candidate | None = None  # Its best candidate at that time, if that one was held.
     workers_to_hold: tuple[str, ...] = ()  # From its latest plan, whether or not that had candidates.
+    hashed: tuple[HashedPrompt, ...] = ()  # While it is deferred, its prompt's hashes for the next plan.
 
 
 @dataclass(slots=True, eq=False)

@@ -8,6 +8,7 @@ from enum import Enum
 
 from segue.protocol.common import Pruned, RankedCandidate, StatusCode
 from segue_router.routing.feedback import NO_PROMPT, PlannedPrompt
+from segue_router.routing.match import HashedPrompt
 
 
 class ObstacleKind(Enum):
@@ -81,6 +82,7 @@ class Plan:
         reserve_on: For a starved request, the worker that is asked to reserve capacity if it declines. Otherwise empty.
         workers_to_hold: For an interrupted stream or a prefetch, the workers that it holds if it has to queue.
         prompt: Passed to the fleet with each offer, until one is accepted.
+        hashed: The prompt's hashes for each variant, without the catalog's entries.
     """
 
     ranked: tuple[RankedCandidate, ...] = ()
@@ -92,3 +94,4 @@ class Plan:
     reserve_on: str = ""
     workers_to_hold: tuple[str, ...] = ()
     prompt: PlannedPrompt = field(default=NO_PROMPT, repr=False)
+    hashed: tuple[HashedPrompt, ...] = field(default=(), repr=False)
