@@ -123,6 +123,7 @@ class Load:
     background_tenants: tuple[str, ...] = ()  # The `tenant_tag` of each tenant with preemptible background work.
     headroom_tokens: int = 0  # Available KV cache that offers cannot get, because accepted answers will grow into it.
     context_tokens: int = 0  # The input of all active assignments, and their output so far.
+    server_pages: Pages = Pages()  # A remote server's real KV cache, if its size is known. It limits no offer.
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,6 +82,7 @@ def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
     stats = worker.engine.stats()
     phases = worker.machine.request_phases()
     standby = worker.storage.standby.running_tokens()
+    groups = [stats.server_pages] if stats.server_pages.total else stats.pages.values()
     pace, prefill_pace = (pace.if_current() for pace in worker.observer.paces())
     return WorkerCounts(
         num_requests_running=phases.count(Phase.PREFILLING) + phases.count(Phase.DECODING),
@@ -90,7 +91,7 @@ def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
         results=worker.interpreter.results,
         prefilled_tokens=stats.prefilled_tokens - warmup.prefilled_tokens,
         fetched_images=stats.fetched_images,
-        kv_cache_usage_perc=max(1 - (pages.free + pages.evictable) / pages.total for pages in stats.pages.values()),
+        kv_cache_usage_perc=max(1 - (pages.free + pages.evictable) / pages.total for pages in groups),
         evicted_pages=dict(stats.evicted_pages),
         engine_preemptions=stats.preemptions,
         spec_decode_num_draft_tokens=stats.draft_tokens - warmup.draft_tokens,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from segue.protocol.common import Candidate
 from segue_router.routing.filters import serving_workers
-from segue_router.routing.fleet import Fleet
+from segue_router.routing.fleet import Fleet, WorkerView
 from segue_router.routing.match import PrefixMatch
 from segue_router.routing.plan import Demand
 
@@ -57,16 +57,23 @@ def estimate_demand(match: PrefixMatch, fleet: Fleet, best: Candidate | None) ->
     decoding = sum([each.load.decoding for each in views])
     free_lanes = max(0, len(views) * batch_size - decoding)
 
-    pages = view.load.pages
-    offered_pages = sum([assumed.pages for assumed in view.assumed_loads.values()])  # Not yet in its report.
-    held_tokens = (pages.total - pages.free - pages.evictable + offered_pages) * view.heartbeat.page_tokens
-    # An idle worker must take even a prompt that fills it.
-    usage = (held_tokens + match.prompt_tokens) / capacity if held_tokens > 0 and capacity else 0.0
     return Demand(
         prefill_ms,
         decode_ms,
         workers=share * len(views),
         free_lanes=share * free_lanes,
-        kv_cache_usage=usage,
+        kv_cache_usage=_kv_cache_usage(view, match.prompt_tokens),
         cached_share=cached / match.prompt_tokens,
     )
+
+
+def _kv_cache_usage(view: WorkerView, prompt_tokens: int) -> float:
+    """Return the share of a worker's KV cache that its requests would hold with this prompt, or 0 if it is idle."""
+    # The remote engine's `pages` are so many that they never limit it, which gives a usage near 0.
+    pages = view.load.server_pages if view.load.server_pages.total else view.load.pages
+    page_tokens = view.heartbeat.page_tokens
+    offered_pages = sum([assumed.pages for assumed in view.assumed_loads.values()])  # Not yet in its report.
+    held_tokens = (pages.total - pages.free - pages.evictable + offered_pages) * page_tokens
+    if held_tokens <= 0 or not pages.total:  # An idle worker must take even a prompt that fills it.
+        return 0.0
+    return (held_tokens + prompt_tokens) / (pages.total * page_tokens)

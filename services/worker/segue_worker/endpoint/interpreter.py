@@ -34,7 +34,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from segue.continuation import tenancy
@@ -460,6 +460,8 @@ class Interpreter:
             self._inbox.feed(GrowthRefused(assignment))
 
     def _send_reply(self, reply: OfferReply) -> None:
+        # The state machine does not know these pages, because they limit nothing.
+        reply = replace(reply, load=replace(reply.load, server_pages=self._engine.stats().server_pages))
         if reply.accepted:
             self._sinks[reply.assignment].send(reply)
         else:

@@ -194,6 +194,8 @@ class EngineStats:
         silence_ms: How long a remote server has failed to respond. It is 0 for the other engines.
         missing_models: The fingerprints in `EngineInfo.models` that a remote server no longer has.
         lacks_isolation: Whether the engine fails a request that `needs_isolation`.
+        server_pages: A remote server's KV cache, of which the jobs need the `reserved` part. Unlike `pages`, it limits
+            nothing. It is empty for the other engines, and if the cache's size is unknown.
     """
 
     pages: Mapping[str, Pages]
@@ -210,6 +212,7 @@ class EngineStats:
     silence_ms: int = 0
     missing_models: Container[str] = ()
     lacks_isolation: bool = False
+    server_pages: Pages = Pages()
 
     @property
     def largest_group(self) -> Pages:

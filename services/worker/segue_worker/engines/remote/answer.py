@@ -56,6 +56,7 @@ class Server:
         models: The models that the worker serves, by fingerprint.
         vocab: The size of the model's vocabulary.
         capabilities: The results of the startup probes.
+        offloads: Whether it can load prefixes that have left its device, or that another server has computed.
         grammar_tokenizer: The model's tokenizer, or None if llguidance cannot use it.
         grammar_threads: The threads that compile grammars and compute masks.
         cache_version: The worker's setting. It goes into every cache salt, because the server's cache outlives workers.
@@ -66,6 +67,7 @@ class Server:
     models: Mapping[str, ServedModel]
     vocab: int
     capabilities: Capabilities
+    offloads: bool
     grammar_tokenizer: LLTokenizer | None
     grammar_threads: ThreadPoolExecutor
     cache_version: int

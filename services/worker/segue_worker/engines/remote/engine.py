@@ -9,7 +9,8 @@ Everything runs on the worker's event loop. An assignment goes through these ste
 
 The engine cannot see the server's KV cache, so it accepts every reservation, and the worker's `lanes` and
 `max_requests` are the only limits. The server queues or preempts whatever does not fit. If its queue is full, the job
-ends at once as `full`, and a router decides where the request waits.
+ends at once as `full`, and a router decides where the request waits. For the admission of agents' tasks, `stats` also
+estimates how much of the cache the jobs need.
 
 If the server is down, the worker stops (`health.py`). The restarted worker waits for the server and probes it again,
 because it may come back with another model or version.
@@ -75,6 +76,7 @@ from segue_worker.engines.remote.prefixes import DEFAULT_CHUNKS, RecentPrefixes
 from segue_worker.engines.remote.ranks import Job, Rank, Ranks
 from segue_worker.engines.step_log import TimedStep
 from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS, build_test_prompt, is_test_prompt
+from segue_worker.paging.advertised import MAX_CHUNKS
 from segue_worker.read_cost import CostMeter, ReadCost
 
 log = get_logger(__name__)
@@ -138,6 +140,12 @@ class RemoteEngine:
         rank_count = server.capabilities.ranks
         cache_tokens = server.capabilities.cache_tokens
         capacity_chunks = DEFAULT_CHUNKS if cache_tokens is None else cache_tokens // chunk_tokens
+        self._cache_pages = self._pages_for(rank_count * (cache_tokens or 0))  # 0 if unknown.
+        if server.offloads:
+            # The size of such a cache is unknown, and other servers may fill it. So a conversation returns here for as
+            # long as possible, and routers get no usage, for which they would defer steps that only seem to be uncached.
+            capacity_chunks = MAX_CHUNKS
+            self._cache_pages = 0
         self._prefixes = RecentPrefixes(chunk_tokens, capacity_chunks, rank_count)
         self._costs = StepCosts(info.max_num_batched_tokens)
         self._ranks = Ranks(rank_count, info.lanes // rank_count, self._prefixes, self._costs)
@@ -145,6 +153,7 @@ class RemoteEngine:
         self._jobs: dict[AssignmentId, Job] = {}  # From `reserve` to `release`.
         self._salt_suffixes: dict[str, str] = {}  # For each purged tenant, by owner: a random suffix of its cache salt.
         self._reserved_pages = 0  # Only for `stats`. It limits nothing.
+        self._unsubmitted_tokens = 0  # The sum of `unshared_tokens` over the jobs that have no rank yet.
         self._prefilled_tokens = 0
 
         self._sink: EventSink = lambda _: None
@@ -299,6 +308,8 @@ class RemoteEngine:
         # The job has no rank yet, so assume the rank with the longest prefix.
         cached_tokens = max(self._prefixes.cached_tokens(rank.number, job.chunks) for rank in self._ranks.all)
         job.expect_cached_prefix(cached_tokens, self._costs)
+        job.unshared_tokens = len(request.tokens) - max(rank.held_prefix_tokens(job.chunks) for rank in self._ranks.all)
+        self._unsubmitted_tokens += job.unshared_tokens
         self._reserved_pages += self._pages_for(len(request.tokens) + request.max_new_tokens)
         return Reservation(job.expected_cached_tokens, chunks_to_restore=())
 
@@ -311,6 +322,7 @@ class RemoteEngine:
         rank = self._ranks.choose(job, now)
         job.expect_cached_prefix(self._ranks.cached_tokens(rank, job), self._costs)
         rank.add(job, now)  # This also sets `job.rank` and `job.submitted_at`.
+        self._unsubmitted_tokens -= job.unshared_tokens
 
         stream_interval = math.ceil(self._ranks.running_jobs / _MAX_SERVER_EVENTS_PER_STEP)
         model = self._server.models[job.fingerprint]
@@ -334,6 +346,8 @@ class RemoteEngine:
         job = self._jobs.pop(assignment)
         request = job.request
         self._reserved_pages -= self._pages_for(len(request.tokens) + request.max_new_tokens)
+        if job.rank is None:
+            self._unsubmitted_tokens -= job.unshared_tokens
         if job.output:
             computed_tokens = request.tokens + job.output[:-1]  # The last token has no KV cache.
             self._record_cached_chunks(job, self._hash_chunks(job, computed_tokens))
@@ -390,7 +404,18 @@ class RemoteEngine:
             silence_ms=self._health.silence_ms,
             missing_models=self._model_list.missing,
             lacks_isolation=self._lacks_isolation,
+            server_pages=self._server_pages(),
         )
+
+    def _server_pages(self) -> Pages:
+        """Estimate the usage of the server's KV cache from this worker's jobs.
+
+        The server's own metric would lag, and would leave out the requests in its queue. The estimate errs low: it
+        lacks other clients, and the fixed part of each sequence's cache on a model with sliding windows or Mamba layers.
+        """
+        held_tokens = sum(rank.held_tokens for rank in self._ranks.all) + self._unsubmitted_tokens
+        held = min(self._cache_pages, self._pages_for(held_tokens))
+        return Pages(self._cache_pages, free=self._cache_pages - held, reserved=held)
 
     def pending_calls(self) -> Collection[PendingCall]:
         """Let the watchdog time each busy rank's next token. The tokens of other ranks would hide a hung rank."""

@@ -38,6 +38,7 @@ from segue_worker.engines.images.fetcher import ImageFetcher
 from segue_worker.engines.images.tokens import TextOnlyError, find_family
 from segue_worker.engines.remote.answer import Server
 from segue_worker.engines.remote.client import Client
+from segue_worker.engines.remote.completions import ServerError
 from segue_worker.engines.remote.engine import RemoteEngine
 from segue_worker.engines.remote.images.probe import ImageProber, ImageSupport, read_image_tokens
 from segue_worker.engines.remote.images.sender import ImageSender
@@ -89,6 +90,7 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
 
     prober = Prober(client, served.name, files.tokenizer, files.vocab, settings.effective_engine_timeout_s)
     capabilities = await prober.probe()
+    offloads = await _probe_offloading(client)
     images = await _probe_images(settings, client, served, folder, files)
 
     # Both dictionaries are keyed by the name that Segue's clients use.
@@ -105,6 +107,7 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
         model=served.name,
         adapters=",".join(info.adapters),
         ranks=capabilities.ranks,
+        offloads=offloads,
         context=info.model.max_context,
         non_preemptible_features=",".join(info.non_preemptible_features),
     )
@@ -123,6 +126,7 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
         models={catalog_models[name].fingerprint: model for name, model in served_models.items()},
         vocab=files.vocab,
         capabilities=capabilities,
+        offloads=offloads,
         grammar_tokenizer=grammar_tokenizer,
         grammar_threads=grammar_threads,
         cache_version=settings.cache_version,
@@ -143,6 +147,13 @@ def _read_model(settings: WorkerSettings, folder: Path) -> _ModelFiles:
         raise ModelFilesError(
             f"the tokenizer or config.json in {folder} is unusable ({error})", "Give the files of the server's model"
         ) from error
+
+
+async def _probe_offloading(client: Client) -> bool:
+    try:
+        return await client.kind.offloads(client.get)
+    except ServerError as error:
+        raise StartError(f"{client.url}: {error}", remedy="see the server's log") from error
 
 
 async def _probe_images(

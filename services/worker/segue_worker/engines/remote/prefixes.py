@@ -1,8 +1,8 @@
 """Remember which prefixes a remote server has probably cached, so that a conversation returns to the same rank.
 
 The server reports no evictions, so this module imitates them: for each data-parallel rank, it keeps an LRU list of
-chunk hashes that is as large as that rank's cache. The lists are only a hint: admission ignores them, and a response's
-cached tokens come from the server.
+chunk hashes that is as large as that rank's cache. The lists are only a hint: the worker accepts requests regardless
+of them, and a response's cached tokens come from the server.
 
 Routers get the union of the lists in heartbeats, through `advertised`, which holds at most `MAX_CHUNKS`. If the lists
 together could hold three times as many, for example, only the chunks 0, 3, 6 and so on of each sequence are advertised.

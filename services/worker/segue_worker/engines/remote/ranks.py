@@ -51,6 +51,7 @@ class Job:
         chunks: The hashed full chunks of the input.
         expected_cached_tokens: The length of the prefix that the server has probably cached.
         prefill_ms: The predicted time to prefill the rest of the input.
+        unshared_tokens: The part of the input that no running job had in its KV cache at `reserve`.
         rank: The rank that runs the job. This, `answer` and `task` are None until the job is submitted.
         answer: Sends the job's HTTP requests, and holds its output.
         task: Runs `answer`.
@@ -71,6 +72,7 @@ class Job:
     chunks: Sequence[Node] = ()
     expected_cached_tokens: int = 0
     prefill_ms: float = 0.0
+    unshared_tokens: int = 0
     rank: Rank | None = None
     answer: Answer | None = None
     task: asyncio.Task[JobEnded] | None = None
@@ -131,6 +133,8 @@ class Rank:
         self.last_prefill_end = 0.0
         self._prefill_ms = 0.0  # The sum over `prefilling` of the predicted times.
         self._prefilling_chunks: Counter[str] = Counter()  # How many jobs in `prefilling` have each chunk hash.
+        self._held_chunks: Counter[str] = Counter()  # The same for all its jobs.
+        self._repeated_tokens = 0  # The part of `context_tokens` that is in a chunk of another job too.
         self._deliveries = 0  # The server-sent events with tokens so far.
         self._next_token_call: PendingCall | None = None
 
@@ -145,6 +149,8 @@ class Rank:
         self.prefilling[job] = None
         self._prefill_ms += job.prefill_ms
         self._prefilling_chunks.update(chunk.hash for chunk in job.chunks)
+        self._repeated_tokens += self.held_prefix_tokens(job.chunks)
+        self._held_chunks.update(chunk.hash for chunk in job.chunks)
 
     def remove(self, job: Job) -> None:
         """Forget a job that has ended."""
@@ -153,6 +159,8 @@ class Rank:
             self._next_token_call = None
         del self.jobs[job]
         self.context_tokens -= len(job.request.tokens) + len(job.output)
+        _count_down(self._held_chunks, job.chunks)
+        self._repeated_tokens -= self.held_prefix_tokens(job.chunks)
         if job in self.prefilling:
             self._leave_prefill(job)
 
@@ -163,10 +171,7 @@ class Rank:
     def _leave_prefill(self, job: Job) -> None:
         del self.prefilling[job]
         self._prefill_ms -= job.prefill_ms
-        for chunk in job.chunks:
-            self._prefilling_chunks[chunk.hash] -= 1
-            if not self._prefilling_chunks[chunk.hash]:
-                del self._prefilling_chunks[chunk.hash]
+        _count_down(self._prefilling_chunks, job.chunks)
 
     def record_tokens(self, job: Job, count: int) -> None:
         """Record that the server has delivered `count` tokens for a job, and give that delivery a serial number."""
@@ -192,6 +197,15 @@ class Rank:
         """Return the length of the longest prefix of a sequence that the rank is about to compute."""
         return prefix_tokens(chunks, self._prefilling_chunks)
 
+    def held_prefix_tokens(self, chunks: Sequence[Node]) -> int:
+        """Return the length of the longest prefix that a sequence shares with one of the rank's jobs."""
+        return prefix_tokens(chunks, self._held_chunks)
+
+    @property
+    def held_tokens(self) -> int:
+        """The KV cache that its jobs need, whether they run or wait in the server. A shared prefix counts once."""
+        return self.context_tokens - self._repeated_tokens
+
     # --- For the worker's watchdog, which detects hung ranks and stalled streams ---
 
     def next_token_call(self) -> PendingCall:
@@ -215,6 +229,13 @@ class Rank:
         """
         later_jobs = (other for other in self.jobs if other.requested_at > job.requested_at)
         return not any(other.previous_delivery > job.last_delivery for other in later_jobs)
+
+
+def _count_down(counts: Counter[str], chunks: Sequence[Node]) -> None:
+    for chunk in chunks:
+        counts[chunk.hash] -= 1
+        if not counts[chunk.hash]:
+            del counts[chunk.hash]
 
 
 class Ranks:

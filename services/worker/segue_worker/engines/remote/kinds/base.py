@@ -61,6 +61,10 @@ class ServerKind(ABC):
         """Return the server's version, or an empty string if it does not report it."""
 
     @abstractmethod
+    async def offloads(self, get: Get) -> bool:
+        """Return whether the server can load prefixes from outside its device. It must have answered a prompt."""
+
+    @abstractmethod
     async def cache_tokens(self, get: Get) -> int | None:
         """Return the size of each rank's prefix cache in tokens, or None if the server does not report it."""
 

@@ -59,6 +59,9 @@ class Sglang(ServerKind):
     async def version(self, get: Get) -> str:
         return str(self._info["version"])
 
+    async def offloads(self, get: Get) -> bool:
+        return bool(self._info.get("enable_hierarchical_cache") or self._info.get("enable_lmcache"))
+
     async def cache_tokens(self, get: Get) -> int | None:
         return 0 if self._info.get("disable_radix_cache") else self._info.get("max_total_num_tokens")
 

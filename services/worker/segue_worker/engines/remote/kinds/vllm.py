@@ -31,6 +31,11 @@ class Vllm(ServerKind):
         found = re.search(r'"version":\s*"([^"]*)"', (await get("/version")).text)
         return found[1] if found else ""
 
+    async def offloads(self, get: Get) -> bool:
+        """Return whether a KV connector has been asked for a prefix, as it is for every uncached prompt."""
+        metrics = await get("/metrics")
+        return re.search(r"(?m)^vllm:external_prefix_cache_queries_total(\{.*\})? [1-9]", metrics.text) is not None
+
     async def cache_tokens(self, get: Get) -> int | None:
         """Read the size from the labels of a Prometheus metric."""
         metrics = await get("/metrics")
