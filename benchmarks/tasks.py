@@ -10,11 +10,12 @@ runs `by-step`, with requests that carry their place in a task, and `alike`, wit
 
     hybrid-1, hybrid-2   40 agents on the hybrid shape, with one router or two, for ten minutes
     8b-1, 8b-2           44 agents on the 8B shape, for five minutes
-    no-cache             24 agents on the hybrid shape, with one router and no stored KV cache, for ten minutes
+    remote               24 agents on the hybrid shape, with one router and stock vLLM servers, for ten minutes
+    offloading           the same, but each server offloads its KV cache to 64 GiB of RAM
     half-of-8            96 agents on the hybrid shape, with two routers, for three minutes; 4 of 8 workers are killed
 
 The table `contexts` has no fault and no chats. It gives the steps per minute of ever more agents on the hybrid shape,
-over three minutes, with the stored KV cache and without.
+over three minutes: with Segue's stored KV cache, and on stock vLLM servers without and with offloading.
 
 The report keeps the earlier results of the cases that a call does not run, if they have the same commit and seeds.
 """
@@ -59,7 +60,8 @@ RECLAIMS = {
     "hybrid-2": Case(_TWO_ROUTERS, "drain"),
     "8b-1": Case(_8B, "drain"),
     "8b-2": Case(replace(_8B, routers=2, chat_tenants=(TENANT, "other")), "drain"),
-    "no-cache": Case(replace(HYBRID, users=24, stores_kv_cache=False), "drain"),
+    "remote": Case(replace(HYBRID, users=24, engine="remote"), "drain"),
+    "offloading": Case(replace(HYBRID, users=24, engine="offloading"), "drain"),
     "half-of-8": Case(replace(_TWO_ROUTERS, users=96, workers=8, min_duration_s=180.0), "half-lost"),
 }
 
@@ -71,8 +73,8 @@ def _cases() -> dict[str, Case]:
         cases[f"reclaim/{name}/by-step"] = Case(workload, fault)
     for agents in AGENT_COUNTS:
         workload = replace(HYBRID, users=agents, min_duration_s=180.0, chat_tenants=())
-        cases[f"contexts/{agents}/stored"] = Case(workload, "none")
-        cases[f"contexts/{agents}/not-stored"] = Case(replace(workload, stores_kv_cache=False), "none")
+        for engine in ("stored", "remote", "offloading"):
+            cases[f"contexts/{agents}/{engine}"] = Case(replace(workload, engine=engine), "none")
     return cases
 
 

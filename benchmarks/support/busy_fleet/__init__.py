@@ -9,6 +9,8 @@ The catalog, S3 and gRPC are in memory, there is no ingress, and Segue's own CPU
     catalog       The catalog.
     transfers     S3 and requests to peers.
     engine        The engine, which reports its tokens in groups.
+    vllm_server   A stock vLLM server, with or without offloading.
+    remote        The real remote engine in front of that server.
     cluster       Starts and stops routers and workers.
     faults        Drains, crashes and rollouts.
     users         Sends the requests and times the answers.

@@ -17,7 +17,9 @@ from pydantic import ByteSize
 from benchmarks.support.busy_fleet.catalog import Catalog, CatalogChannel
 from benchmarks.support.busy_fleet.engine import BufferingEngine
 from benchmarks.support.busy_fleet.process import Process, run_unless_killed
+from benchmarks.support.busy_fleet.remote import body_with_request, connect_engine
 from benchmarks.support.busy_fleet.transfers import NETWORK, Bucket, MemoryS3Client, ask_peer, read_from_peer
+from benchmarks.support.busy_fleet.vllm_server import VllmServer
 from benchmarks.support.busy_fleet.workloads import Workload
 from benchmarks.support.gpu_speed.hardware import SHAPES
 from benchmarks.support.gpu_speed.network import Link
@@ -32,6 +34,7 @@ from segue_router.settings import RouterSettings
 from segue_router.tunnel_pool.core.model import Endpoint
 from segue_router.workers.tunnels import ROUTER_KEY, WorkerTunnels
 from segue_worker import server
+from segue_worker.engines.base import Engine
 from segue_worker.kv_transfer.base import StandbyTokens
 from segue_worker.kv_transfer.storage import Storage
 from segue_worker.kv_transfer.tiers.base import Transfer
@@ -56,12 +59,13 @@ _WORKER_SETTINGS: dict[str, Any] = {
 
 @dataclass(frozen=True)
 class WorkerNode:
-    """A worker with its process and its network."""
+    """A worker with its process, its network and, on the remote engine, its server."""
 
     name: str
     address: str
     process: Process
     to_peers: Link
+    vllm: VllmServer | None
 
     @property
     def worker(self) -> Worker:
@@ -78,6 +82,8 @@ class WorkerNode:
 
     def kv_cache_usage(self) -> float:
         """Return the share of the device's KV cache that running requests hold."""
+        if self.vllm is not None:
+            return self.vllm.kv_cache_usage
         pages = self.worker.engine.stats().largest_group
         return 1 - (pages.free + pages.evictable) / pages.total
 
@@ -103,7 +109,7 @@ class Cluster:
 
     Attributes:
         workers: All workers in the order of their starts, including those that have exited.
-        is_preparing: While this is True, steps and uploads take no time.
+        is_preparing: While this is True, steps and uploads take no time. A remote server ignores it.
         cut_requests: The requests that workers have cancelled at the deadlines of their drains.
         crashes: The name of each killed worker, and the time of its crash.
     """
@@ -130,6 +136,8 @@ class Cluster:
             "segue_router.planner.hash_prompt": _hash_prompt_once,
             "segue_router.server.open_catalog_channel": open_catalog_channel,
             "segue_router.workers.tunnels.WorkerTunnels._connect": lambda *args: self._open_tunnel(*args),
+            "segue_worker.engines.remote.answer.request_body": body_with_request,
+            "segue_worker.engines.remote.engine.request_body": body_with_request,
             "segue_worker.kv_transfer.standby.copies.read_into_ram": self._read_for_copy,
             "segue_worker.kv_transfer.storage.PeerListener": lambda _, chunks, *args: Mock(chunks=chunks, port=_PORT),
             "segue_worker.kv_transfer.tiers.object_store.S3Client": self._open_s3_client,
@@ -150,20 +158,30 @@ class Cluster:
         """Start a worker with empty caches, and return once it has registered."""
         name = f"worker-{len(self.workers)}"
         address = f"{name}:{_PORT}"
+        is_stored = self._workload.engine == "stored"
         settings = WorkerSettings(
             worker_id=name,
             advertise=address,
-            engine="native" if self._workload.stores_kv_cache else "echo",  # An echo worker opens no storage.
+            engine="native" if is_stored else "remote",
+            engine_url="" if is_stored else f"http://127.0.0.1:{_PORT}",  # It is never connected to.
             ram_bytes=ByteSize(self._workload.ram_gib << 30),
             standby_min_tokens=self._workload.standby_min_tokens,
             **_WORKER_SETTINGS,
         )
-        engine = BufferingEngine(settings, self._shape, lambda: self.is_preparing)
-        if new_fingerprint:
-            engine.change_fingerprint()
         process = Process("worker")
+        vllm = None
+        engine: Engine
+        if is_stored:
+            engine = BufferingEngine(settings, self._shape, lambda: self.is_preparing)
+            if new_fingerprint:
+                engine.change_fingerprint()
+        else:
+            offload_bytes = self._workload.ram_gib << 30 if self._workload.engine == "offloading" else 0
+            vllm = VllmServer(self._shape, offload_bytes)
+            process.spawn(vllm.run(), "vLLM")  # As a sidecar, it ends with its worker.
+            engine = await connect_engine(settings, vllm)
         to_peers = Link(NETWORK.peer_bytes_per_s / self._shape.scale)
-        self.workers.append(WorkerNode(name, address, process, to_peers))
+        self.workers.append(WorkerNode(name, address, process, to_peers, vllm))
         await process.spawn(server.build(settings, cast(Service, process), engine), "start")
 
     async def drain(self, node: WorkerNode, grace_s: float) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import random
 from dataclasses import dataclass, replace
+from typing import Literal
 
 from benchmarks.support.gpu_speed.hardware import STANDBY_MIN_TOKENS
 
@@ -39,9 +40,10 @@ class Workload:
         min_duration_s: From the start of the fault, users send requests for this long, or until the fault has ended.
         mean_pause_s: The mean time between an answer and the user's next request.
         idle_s: The time between the prefill of the histories and the users' start, in which standby copies are made.
-        ram_gib: The size of each worker's RAM tier.
+        ram_gib: The size of each worker's RAM tier, or of the RAM to which its server offloads.
         standby_min_tokens: The workers' setting. 0 turns standby copies off.
-        stores_kv_cache: If False, the workers have only their devices' prefix caches, like a stock vLLM server.
+        engine: With "stored", Segue stores the KV cache. With "remote", each worker is in front of a stock vLLM server,
+            and with "offloading", that server also offloads its KV cache to RAM.
     """
 
     shape: str
@@ -57,7 +59,7 @@ class Workload:
     idle_s: float = 0.0
     ram_gib: int = 64
     standby_min_tokens: int = 0
-    stores_kv_cache: bool = True
+    engine: Literal["stored", "remote", "offloading"] = "stored"
 
 
 @dataclass(frozen=True)
