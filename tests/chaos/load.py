@@ -32,6 +32,7 @@ _MAX_HISTORY_TOKENS = 1_300
 _THINK_S = (3.0, 12.0)
 _ABANDON_SHARE = 0.04
 _GRAMMAR_SHARE = 0.4
+_LATER_STEP_SHARE = 0.25
 _GREEDY_CHOICES = (32, 32, *[1] * 96)  # The `n` of each client. The workers accept at most 128 requests in all.
 _GREEDY_TOKENS = 1_000
 _GREEDY_RETRY_S = 2.0
@@ -89,7 +90,9 @@ class Stream:
 
     @property
     def feature(self) -> str:
-        """What the remote engine must carry over when it resumes this answer, if anything."""
+        """What is special about this answer, if anything. Some answers of each kind must be resumed."""
+        if self.messages and self.messages[-1]["role"] == "tool":
+            return "a tool's result"
         if self.grammar:
             return "a forced call" if "tools" in self.grammar else "JSON"
         return "penalties" if "frequency_penalty" in (self.sampling or {}) else ""
@@ -102,6 +105,17 @@ def as_embedded(prompt: Sequence[int]) -> list[int]:
     """Replace the ids of images by the ordinary tokens as which the soak's workers compute them."""
     # Only an image's ids have any of the top bits set.
     return [token % VOCAB if token >> 30 else token for token in prompt]
+
+
+def later_step(rng: random.Random) -> list[dict[str, object]]:
+    """Return the messages of an agent that has just run a tool. Routers treat them as a task's later step."""
+    order = rng.getrandbits(32)
+    function = {"name": "find_order", "arguments": json.dumps({"order": order})}
+    return [
+        {"role": "user", "content": f"Where is order {order}?"},
+        {"role": "assistant", "tool_calls": [{"id": "call_1", "type": "function", "function": function}]},
+        {"role": "tool", "tool_call_id": "call_1", "content": f"It is in warehouse {rng.getrandbits(8)}."},
+    ]
 
 
 class _ApiError(Exception):
@@ -219,6 +233,9 @@ class Load:
         while not self._stopping:
             if self._cluster.spec.engine == "remote" and rng.random() < _GRAMMAR_SHARE:
                 await self._ask_for_json(rng, tenant)
+                continue
+            if rng.random() < _LATER_STEP_SHARE:
+                await self._take_turn(rng, [], tenant, later_step(rng))
                 continue
             history = rng.choice(conversations)
             if not 0 < len(history) < _MAX_HISTORY_TOKENS:

@@ -1004,6 +1004,7 @@ class RouterMachine:
             case ResultStatus.SHUTTING_DOWN:
                 self._begin_transition(state, Trigger.RESULT_CANCELLED)
                 self._undo_acceptance(state, attempt)
+                self.admission.tasks.forget(state.request)  # The wait for a restart is no sign of overload.
                 # Once other workers complete such requests, this suspends the worker.
                 self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=False))
                 state.failures.pause(attempt.process, self._now)
