@@ -322,6 +322,7 @@ class RemoteEngine:
         rank = self._ranks.choose(job, now)
         job.expect_cached_prefix(self._ranks.cached_tokens(rank, job), self._costs)
         rank.add(job, now)  # This also sets `job.rank` and `job.submitted_at`.
+        self._forget_evicted_chunks(rank)
         self._unsubmitted_tokens -= job.unshared_tokens
 
         stream_interval = math.ceil(self._ranks.running_jobs / _MAX_SERVER_EVENTS_PER_STEP)
@@ -351,6 +352,8 @@ class RemoteEngine:
         if job.output:
             computed_tokens = request.tokens + job.output[:-1]  # The last token has no KV cache.
             self._record_cached_chunks(job, self._hash_chunks(job, computed_tokens))
+        if job.rank is not None:
+            self._forget_evicted_chunks(job.rank)
         return ()
 
     def purge(self, owner: str) -> Collection[AssignmentId]:
@@ -367,6 +370,9 @@ class RemoteEngine:
         assert job.rank is not None
         if job.salt_suffix == self._salt_suffixes.get(job.owner, ""):
             self._prefixes.add(job.rank.number, job.fingerprint, job.owner, chunks)
+
+    def _forget_evicted_chunks(self, rank: Rank) -> None:
+        self._prefixes.make_room(rank.number, rank.uncomputed_tokens, rank.held_chunks)
 
     # --- Observation ---
 

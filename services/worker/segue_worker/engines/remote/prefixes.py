@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Container, Sequence
-from itertools import takewhile
+from itertools import islice, takewhile
 
 from segue.continuation.chain import Node
 from segue_worker.paging.advertised import MAX_CHUNKS, AdvertisedPrefixes
@@ -35,6 +35,7 @@ class RecentPrefixes:
     """
 
     def __init__(self, chunk_tokens: int, capacity: int, ranks: int) -> None:
+        self._chunk_tokens = chunk_tokens
         self._capacity = min(capacity, MAX_CHUNKS)
         self._advertised_stride = max(1, math.ceil(ranks * self._capacity / MAX_CHUNKS))
         # For each rank, the owners of its chunks by hash, least recently used first.
@@ -56,6 +57,17 @@ class RecentPrefixes:
             self._remove(owners, next(iter(owners)))
         for chunk in chunks[:: self._advertised_stride]:
             self.advertised.add(chunk.hash, chunk.end, fingerprint)
+
+    def make_room(self, rank: int, new_tokens: int, held: Container[str]) -> None:
+        """Forget the chunks that a rank will evict for `new_tokens`. It evicts none of the hashes in `held`.
+
+        A server starts its requests in order. So a prefix that the queued prompts will evict is already lost to any
+        further request, which admission must know (docs/routing.md, "Agents' tasks").
+        """
+        owners = self._owners_by_rank[rank]
+        excess = max(0, len(owners) + new_tokens // self._chunk_tokens - self._capacity)
+        for key in list(islice((key for key in owners if key not in held), excess)):
+            self._remove(owners, key)
 
     def purge(self, owner: str) -> None:
         """Forget a tenant's chunks."""

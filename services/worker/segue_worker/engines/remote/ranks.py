@@ -103,6 +103,10 @@ class Job:
         """The number of further output tokens to expect."""
         return self.request.predicted_tokens(len(self.output))
 
+    @property
+    def uncached_tokens(self) -> int:
+        return len(self.request.tokens) - self.expected_cached_tokens
+
     def expect_cached_prefix(self, cached_tokens: int, costs: StepCosts) -> None:
         """Set `expected_cached_tokens` and `prefill_ms`, given the prefix that the server has probably cached."""
         # The last token is always computed, and so is the whole prompt if its logprobs are requested.
@@ -120,6 +124,8 @@ class Rank:
         jobs: Its jobs, oldest first. This is an ordered set.
         prefilling: Its jobs that have no token yet, oldest first.
         context_tokens: The total length of all its jobs, input plus output.
+        uncomputed_tokens: The input of the jobs in `prefilling`, without their cached prefixes.
+        held_chunks: How many of its jobs have each chunk hash.
         last_submitted_at: When it got its latest job.
         last_prefill_end: When one of its jobs last got a first token.
     """
@@ -129,11 +135,12 @@ class Rank:
         self.jobs: dict[Job, None] = {}
         self.prefilling: dict[Job, None] = {}
         self.context_tokens = 0
+        self.uncomputed_tokens = 0
+        self.held_chunks: Counter[str] = Counter()
         self.last_submitted_at = 0.0
         self.last_prefill_end = 0.0
         self._prefill_ms = 0.0  # The sum over `prefilling` of the predicted times.
         self._prefilling_chunks: Counter[str] = Counter()  # How many jobs in `prefilling` have each chunk hash.
-        self._held_chunks: Counter[str] = Counter()  # The same for all its jobs.
         self._repeated_tokens = 0  # The part of `context_tokens` that is in a chunk of another job too.
         self._deliveries = 0  # The server-sent events with tokens so far.
         self._next_token_call: PendingCall | None = None
@@ -147,10 +154,11 @@ class Rank:
         self.context_tokens += len(job.request.tokens)
         self.last_submitted_at = now
         self.prefilling[job] = None
+        self.uncomputed_tokens += job.uncached_tokens
         self._prefill_ms += job.prefill_ms
         self._prefilling_chunks.update(chunk.hash for chunk in job.chunks)
         self._repeated_tokens += self.held_prefix_tokens(job.chunks)
-        self._held_chunks.update(chunk.hash for chunk in job.chunks)
+        self.held_chunks.update(chunk.hash for chunk in job.chunks)
 
     def remove(self, job: Job) -> None:
         """Forget a job that has ended."""
@@ -159,7 +167,7 @@ class Rank:
             self._next_token_call = None
         del self.jobs[job]
         self.context_tokens -= len(job.request.tokens) + len(job.output)
-        _count_down(self._held_chunks, job.chunks)
+        _count_down(self.held_chunks, job.chunks)
         self._repeated_tokens -= self.held_prefix_tokens(job.chunks)
         if job in self.prefilling:
             self._leave_prefill(job)
@@ -170,6 +178,7 @@ class Rank:
 
     def _leave_prefill(self, job: Job) -> None:
         del self.prefilling[job]
+        self.uncomputed_tokens -= job.uncached_tokens
         self._prefill_ms -= job.prefill_ms
         _count_down(self._prefilling_chunks, job.chunks)
 
@@ -199,7 +208,7 @@ class Rank:
 
     def held_prefix_tokens(self, chunks: Sequence[Node]) -> int:
         """Return the length of the longest prefix that a sequence shares with one of the rank's jobs."""
-        return prefix_tokens(chunks, self._held_chunks)
+        return prefix_tokens(chunks, self.held_chunks)
 
     @property
     def held_tokens(self) -> int:
