@@ -3,6 +3,7 @@
 from dataclasses import replace
 from unittest.mock import patch
 
+from segue.protocol.worker_messages import Pages
 from segue.service.metrics import Metrics
 from segue_worker.metrics import export_metrics
 from tests.services.worker.harness import generate_request, running
@@ -42,6 +43,20 @@ async def test_requests_and_pages_are_reported_during_and_after_a_prefill() -> N
         assert read("pages", state="evictable") > 0
         assert read("results_total", status="completed") == len(streams)
         assert read("prefilled_tokens_total") == 100 * len(streams)
+
+
+async def test_a_remote_servers_usage_is_in_the_metric_and_in_each_report_of_the_load() -> None:
+    server_pages = Pages(total=4, free=1, reserved=3)
+    async with running() as worker:
+        metrics = Metrics("worker")
+        export_metrics(metrics, worker)
+        stats = replace(worker.engine.stats(), server_pages=server_pages)
+        with patch.object(worker.engine, "stats", return_value=stats):
+            samples = [sample for family in metrics.registry.collect() for sample in family.samples]
+            assert [sample.value for sample in samples if sample.name.endswith("kv_cache_usage_perc")] == [0.75]
+            assert worker.observer.load().server_pages == server_pages
+            reply, *_ = [response async for response in worker.stub.Generate(generate_request([1] * 10))]
+            assert reply.accepted.load.server_pages.reserved == server_pages.reserved
 
 
 async def test_only_the_eviction_reasons_that_the_engine_tells_apart_are_exported() -> None:

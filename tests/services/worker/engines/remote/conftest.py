@@ -30,10 +30,17 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-async def server(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScriptedServer]:
+def server_type() -> type[ScriptedServer]:
+    return ScriptedServer
+
+
+@pytest.fixture
+async def server(
+    server_type: type[ScriptedServer], folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[ScriptedServer]:
     monkeypatch.setattr(client, "_GET_TIMEOUT_S", 100.0)
     monkeypatch.setattr(client, "_CONNECT_TIMEOUT_S", 100.0)
-    async with listening(ScriptedServer(Tokenizer.from_file(str(folder / "tokenizer.json")), str(folder))) as server:
+    async with listening(server_type(Tokenizer.from_file(str(folder / "tokenizer.json")), str(folder))) as server:
         yield server
 
 

@@ -36,6 +36,15 @@ async def test_the_url_is_enough_to_find_the_model_and_its_limits(server: Script
     assert "seed" in info.non_preemptible_features
 
 
+@pytest.mark.parametrize(("is_hierarchical", "pages"), [(False, 8_192 // 256), (True, 0)])
+async def test_the_kv_cache_has_a_known_size_unless_it_is_hierarchical(
+    server: ScriptedSglang, is_hierarchical: bool, pages: int
+) -> None:
+    server.info = {"enable_hierarchical_cache": is_hierarchical}
+    async with driving(server) as driver:
+        assert driver.engine.stats().server_pages.total == pages
+
+
 @pytest.mark.parametrize("info", [{"version": "0.5.2"}, {"frontend": "rust"}], ids=str)
 async def test_a_server_that_may_ignore_the_cache_salt_is_refused(server: ScriptedSglang, info: dict[str, str]) -> None:
     server.info = info
