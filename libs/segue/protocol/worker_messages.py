@@ -291,6 +291,7 @@ class Heartbeat:
         standby_copied_tokens: The part of those tokens that has a copy.
         allows_overtaking: Its engine follows `GenerationRequest.overtakes`.
         lacks_isolation: It fails a request that `needs_isolation`, because its server's cache ignores salts.
+        server_offloads: Its server offloads KV cache, and may thus load prefixes that `resident` does not list.
     """
 
     worker: str
@@ -325,6 +326,7 @@ class Heartbeat:
     pace: Pace = Pace()  # Of steps that only decode.
     lacks_isolation: bool = False
     prefill_pace: Pace = Pace()  # Of steps with a prefill. Its `step_ms` is their time per prompt token.
+    server_offloads: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from unittest.mock import patch
 
 from segue.protocol.worker_messages import Pages
 from segue.service.metrics import Metrics
+from segue_worker.endpoint.observer import ResidencyCursor
 from segue_worker.metrics import export_metrics
 from tests.services.worker.harness import generate_request, running
 from tests.support.polling import until
@@ -50,11 +51,12 @@ async def test_a_remote_servers_usage_is_in_the_metric_and_in_each_report_of_the
     async with running() as worker:
         metrics = Metrics("worker")
         export_metrics(metrics, worker)
-        stats = replace(worker.engine.stats(), server_pages=server_pages)
+        stats = replace(worker.engine.stats(), server_pages=server_pages, server_offloads=True)
         with patch.object(worker.engine, "stats", return_value=stats):
             samples = [sample for family in metrics.registry.collect() for sample in family.samples]
             assert [sample.value for sample in samples if sample.name.endswith("kv_cache_usage_perc")] == [0.75]
-            assert worker.observer.load().server_pages == server_pages
+            heartbeat, _ = worker.observer.heartbeat(1, ResidencyCursor())
+            assert heartbeat.load.server_pages == server_pages and heartbeat.server_offloads
             reply, *_ = [response async for response in worker.stub.Generate(generate_request([1] * 10))]
             assert reply.accepted.load.server_pages.reserved == server_pages.reserved
 

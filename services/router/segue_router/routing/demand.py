@@ -63,7 +63,8 @@ def estimate_demand(match: PrefixMatch, fleet: Fleet, best: Candidate | None) ->
         workers=share * len(views),
         free_lanes=share * free_lanes,
         kv_cache_usage=_kv_cache_usage(view, match.prompt_tokens),
-        cached_share=cached / match.prompt_tokens,
+        # A server that offloads may load any prefix, even from a server that has failed.
+        cached_share=1.0 if view.heartbeat.server_offloads else cached / match.prompt_tokens,
     )
 
 

@@ -164,6 +164,7 @@ class Observer:
             engine_timeout_ms=self._engine_timeout_ms,
             engine_silence_ms=stats.silence_ms,
             lacks_isolation=stats.lacks_isolation,
+            server_offloads=stats.server_offloads,
             ranks=self.info.ranks,
             allows_overtaking=self.info.allows_overtaking,
             min_stored_tokens=self._storage.checkpointer.min_stored_tokens,

@@ -196,6 +196,7 @@ class EngineStats:
         lacks_isolation: Whether the engine fails a request that `needs_isolation`.
         server_pages: A remote server's KV cache, of which the jobs need the `reserved` part. Unlike `pages`, it limits
             nothing. It is empty for the other engines, and if the cache's size is unknown.
+        server_offloads: Whether a remote server may load prefixes that the engine does not advertise.
     """
 
     pages: Mapping[str, Pages]
@@ -212,7 +213,8 @@ class EngineStats:
     silence_ms: int = 0
     missing_models: Container[str] = ()
     lacks_isolation: bool = False
-    server_pages: Pages = Pages()
+    server_pages: Pages = field(default_factory=Pages)
+    server_offloads: bool = False
 
     @property
     def largest_group(self) -> Pages:

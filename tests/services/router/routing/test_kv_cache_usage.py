@@ -61,6 +61,10 @@ def test_a_cached_step_goes_on() -> None:
     assert not is_deferred_under_overload(fleet)
 
 
+def test_no_step_counts_as_uncached_on_a_server_that_offloads() -> None:
+    assert not is_deferred_under_overload(fleet_of(heartbeat("a", load=remote(700), server_offloads=True)))
+
+
 @pytest.mark.parametrize("load", [paged(100), remote(100)])
 def test_the_usage_has_the_prompt_and_the_offers_that_the_worker_has_not_reported(load: Load) -> None:
     fleet = fleet_of(heartbeat("a", load=load))

@@ -140,12 +140,8 @@ class RemoteEngine:
         rank_count = server.capabilities.ranks
         cache_tokens = server.capabilities.cache_tokens
         capacity_chunks = DEFAULT_CHUNKS if cache_tokens is None else cache_tokens // chunk_tokens
-        self._cache_pages = self._pages_for(rank_count * (cache_tokens or 0))  # 0 if unknown.
-        if server.offloads:
-            # The size of such a cache is unknown, and other servers may fill it. So a conversation returns here for as
-            # long as possible, and routers get no usage, for which they would defer steps that only seem to be uncached.
+        if server.offloads:  # It does not report how much, so a conversation returns here for as long as possible.
             capacity_chunks = MAX_CHUNKS
-            self._cache_pages = 0
         self._prefixes = RecentPrefixes(chunk_tokens, capacity_chunks, rank_count)
         self._costs = StepCosts(info.max_num_batched_tokens)
         self._ranks = Ranks(rank_count, info.lanes // rank_count, self._prefixes, self._costs)
@@ -411,17 +407,19 @@ class RemoteEngine:
             missing_models=self._model_list.missing,
             lacks_isolation=self._lacks_isolation,
             server_pages=self._server_pages(),
+            server_offloads=self._server.offloads,
         )
 
     def _server_pages(self) -> Pages:
         """Estimate the usage of the server's KV cache from this worker's jobs.
 
         The server's own metric would lag, and would leave out the requests in its queue. The estimate errs low: it
-        lacks other clients, and the fixed part of each sequence's cache on a model with sliding windows or Mamba layers.
+        lacks other clients, and the fixed part of a sequence's cache on a model with sliding windows or Mamba layers.
         """
-        held_tokens = sum(rank.held_tokens for rank in self._ranks.all) + self._unsubmitted_tokens
-        held = min(self._cache_pages, self._pages_for(held_tokens))
-        return Pages(self._cache_pages, free=self._cache_pages - held, reserved=held)
+        ranks = self._ranks.all
+        total = self._pages_for(len(ranks) * (self._server.capabilities.cache_tokens or 0))
+        held = min(total, self._pages_for(sum(rank.held_tokens for rank in ranks) + self._unsubmitted_tokens))
+        return Pages(total, free=total - held, reserved=held)
 
     def pending_calls(self) -> Collection[PendingCall]:
         """Let the watchdog time each busy rank's next token. The tokens of other ranks would hide a hung rank."""

@@ -39,6 +39,10 @@ def held_pages(driver: Driver) -> int:
     return driver.engine.stats().server_pages.reserved
 
 
+def advertised_pages(driver: Driver) -> int:
+    return len(driver.engine.residency_since(None).added)
+
+
 async def test_a_job_counts_with_its_output_from_its_reservation_to_its_end(
     driver: Driver, server: ScriptedServer
 ) -> None:
@@ -55,9 +59,7 @@ async def test_a_job_counts_with_its_output_from_its_reservation_to_its_end(
 
 
 async def test_a_shared_prefix_counts_once_until_its_last_job_ends(driver: Driver, server: ScriptedServer) -> None:
-    jobs = []
-    for number in range(10):
-        jobs.append(await begin(driver, server, conversation(number, 31 * PAGE - 1, shared=30 * PAGE)))
+    jobs = [await begin(driver, server, conversation(number, 31 * PAGE - 1, shared=30 * PAGE)) for number in range(10)]
     assert held_pages(driver) == 30 + 10
     unsubmitted = driver.reserve(conversation(10, 31 * PAGE, shared=30 * PAGE))
     assert held_pages(driver) == 30 + 11
@@ -93,16 +95,39 @@ async def test_a_full_cache_keeps_no_job_from_the_server(driver: Driver, server:
     assert stats.largest_group.free > 1_000 * PAGES
 
 
-@pytest.mark.parametrize(("cache_tokens", "offloads"), [(None, False), (PAGES * PAGE, True)])
-async def test_a_server_of_unknown_size_or_with_offloading_has_no_usage_and_keeps_its_conversations(
-    server: SizedServer, cache_tokens: int | None, offloads: bool
+async def test_a_server_of_unknown_size_has_no_usage(server: SizedServer) -> None:
+    server.cache_tokens = None
+    async with driving(server) as driver:
+        await begin(driver, server, conversation(0, 10 * PAGE))
+        assert driver.engine.stats().server_pages == Pages()
+
+
+async def test_a_prefix_is_withdrawn_as_soon_as_the_queued_prompts_are_bound_to_evict_it(
+    driver: Driver, server: ScriptedServer
 ) -> None:
-    server.cache_tokens = cache_tokens
+    running, call = await begin(driver, server, conversation(0, 30 * PAGE))
+    await complete(driver, server, conversation(1, 30 * PAGE))
+    driver.submit(driver.reserve(conversation(2, 40 * PAGE)))
+    assert advertised_pages(driver) == 60
+
+    # The running job's prefix is the older one, but the server cannot evict it.
+    driver.submit(driver.reserve(conversation(3, 50 * PAGE)))
+    assert advertised_pages(driver) == 30
+    assert driver.reserve(conversation(1, 30 * PAGE)).reservation.cached_tokens == 0
+
+    call.finish(8)
+    await driver.finish(running)
+    assert advertised_pages(driver) == PAGES - 40 - 50
+
+
+@pytest.mark.parametrize(("offloads", "kept_pages"), [(False, PAGES), (True, 3 * PAGES)])
+async def test_a_server_that_offloads_keeps_the_conversations_that_have_left_its_device(
+    server: SizedServer, offloads: bool, kept_pages: int
+) -> None:
     server.offloads = offloads
     async with driving(server) as driver:
         for number in range(3):
             await complete(driver, server, conversation(number, PAGES * PAGE))
-        assert len(driver.engine.residency_since(None).added) == 3 * PAGES
-        next_turn = driver.reserve(conversation(0, PAGES * PAGE + 10))
-        assert next_turn.reservation.cached_tokens == PAGES * PAGE
-        assert driver.engine.stats().server_pages == Pages()
+        assert advertised_pages(driver) == kept_pages
+        stats = driver.engine.stats()
+        assert (stats.server_offloads, stats.server_pages.total) == (offloads, PAGES)

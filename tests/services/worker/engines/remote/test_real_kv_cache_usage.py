@@ -32,6 +32,7 @@ async def test_jobs_with_a_shared_prefix_have_the_servers_own_usage(build: VllmB
     async with vllm_servers(build, folder, 1, size, sink=print) as (server,):
         settings = WorkerSettings(engine="remote", engine_url=server.url, engine_timeout_s=TIMEOUT_S)
         async with aclosing(await load_remote_engine(settings)) as remote:
+            assert not remote.stats().server_offloads
             driver = Driver(remote)
             for seed in range(1, JOBS + 1):
                 run = driver.submit(driver.reserve(prompt(SHARED_TOKENS) + prompt(300, seed), max_new_tokens=2_500))
@@ -47,11 +48,11 @@ async def test_jobs_with_a_shared_prefix_have_the_servers_own_usage(build: VllmB
 
 
 @pytest.mark.parametrize("build", distinct(VLLM_036, VLLM_036_RUST), ids=str)
-async def test_a_server_that_offloads_has_no_usage(build: VllmBuild, tmp_path: Path) -> None:
+async def test_offloading_is_detected(build: VllmBuild, tmp_path: Path) -> None:
     folder = write_random_model(tmp_path / "model")
     tiers = {"spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": 32 << 20}
     config = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": tiers}
     async with vllm_servers(build, folder, 1, f"--kv-transfer-config={json.dumps(config)}", sink=print) as (server,):
         settings = WorkerSettings(engine="remote", engine_url=server.url, engine_timeout_s=TIMEOUT_S)
         async with aclosing(await load_remote_engine(settings)) as remote:
-            assert remote.stats().server_pages.total == 0
+            assert remote.stats().server_offloads

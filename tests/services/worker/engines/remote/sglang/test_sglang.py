@@ -36,13 +36,12 @@ async def test_the_url_is_enough_to_find_the_model_and_its_limits(server: Script
     assert "seed" in info.non_preemptible_features
 
 
-@pytest.mark.parametrize(("is_hierarchical", "pages"), [(False, 8_192 // 256), (True, 0)])
-async def test_the_kv_cache_has_a_known_size_unless_it_is_hierarchical(
-    server: ScriptedSglang, is_hierarchical: bool, pages: int
-) -> None:
+@pytest.mark.parametrize("is_hierarchical", [False, True])
+async def test_a_hierarchical_cache_counts_as_offloading(server: ScriptedSglang, is_hierarchical: bool) -> None:
     server.info = {"enable_hierarchical_cache": is_hierarchical}
     async with driving(server) as driver:
-        assert driver.engine.stats().server_pages.total == pages
+        stats = driver.engine.stats()
+    assert (stats.server_offloads, stats.server_pages.total) == (is_hierarchical, 8_192 // 256)
 
 
 @pytest.mark.parametrize("info", [{"version": "0.5.2"}, {"frontend": "rust"}], ids=str)
