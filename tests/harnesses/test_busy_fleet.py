@@ -1,9 +1,12 @@
-"""The fleet of the `rollout` benchmark hands streams over through the real storage code."""
+"""The benchmarks' busy fleet hands streams over through the real storage code, and runs the real remote engine."""
 
 from dataclasses import replace
 
+import pytest
+
 from benchmarks.support.busy_fleet.launcher import measure
 from benchmarks.support.busy_fleet.workloads import WORKLOADS, Lengths
+from benchmarks.tasks import RECLAIMS
 
 
 def test_a_drain_moves_answers_with_their_kv_cache_and_without_a_stall() -> None:
@@ -43,3 +46,14 @@ def test_a_crash_with_standby_copies_resumes_answers_from_ram() -> None:
     assert figures["crash_1_interrupted_answers"] == 1
     assert figures["restored_from_ram_gb"] > 10 * figures["restored_from_s3_gb"]
     assert figures["crash_1_mean_interruption_s"] < 0.3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("case", "min_finished"), [("remote", 18), ("offloading", 30)])
+def test_agents_that_outgrow_a_remote_servers_cache_finish_their_tasks(case: str, min_finished: int) -> None:
+    # Without offloading or deferral, the steps evict each other's prefixes, and only 12 tasks finish.
+    workload, fault = RECLAIMS[case]
+    figures = measure(workload, seed=1, faults=[fault])[fault]
+
+    assert figures["broken"] == 0
+    assert figures["finished"] >= min_finished
