@@ -33,7 +33,7 @@ from segue_router.routing.plan import Demand
 REOPEN_MS = 120_000.0
 """A task's cost shows only after many steps, so admission opens gradually over this time."""
 
-_USAGE_FOR_UNCACHED_STEP = 1 / 2  # The rest keeps the prefixes of tasks that are running a tool.
+_USAGE_FOR_UNCACHED_STEP = 1 / 4  # The rest keeps the prefixes of tasks that are running a tool.
 _TURN_MS = 30_000.0  # For each worker. Otherwise, chats that hold half of the KV cache would stop all uncached steps.
 _LONGEST_DEFERRAL = 3 / 4  # Of the deadline. The rest is for the queue and the prefill.
 _REPORT_LASTS_MS = 1_500.0  # A late step is reported every second.
@@ -51,6 +51,7 @@ class _ModelTasks:
     """The recent experience of one model's running tasks."""
 
     waiting: dict[str, _WaitingStep] = field(default_factory=dict)  # The later steps without a token, by request id.
+    deferred: dict[str, None] = field(default_factory=dict)  # The ids of the deferred ones among them, oldest first.
     late_until_ms: dict[str, float] = field(default_factory=dict)  # For the last two tenants with a late step.
     uncached_at_ms: float = -math.inf  # When a step that had lost its cache last went on.
 
@@ -91,15 +92,16 @@ class Tasks:
         late_from_ms = now_ms + demand.prefill_ms + self.late_ms
         tasks.waiting.setdefault(request.request_id, _WaitingStep(request.tenant, late_from_ms))
         has_lost_its_cache = demand.cached_share < 1 / 2 and demand.prefill_ms > _MIN_PREFILL_MS
-        if reopened >= 1 or not has_lost_its_cache or not has_capacity:  # Without capacity, it is judged again later.
-            return False
-
-        has_room = demand.kv_cache_usage <= _USAGE_FOR_UNCACHED_STEP
-        has_turn = (now_ms - tasks.uncached_at_ms) * demand.workers > _TURN_MS
-        if has_room or has_turn or now_ms >= self.deferral_ends_ms(state):
+        if reopened < 1 and has_lost_its_cache and has_capacity:  # Without capacity, it is judged again later.
+            tasks.deferred[request.request_id] = None
+            is_oldest = next(iter(tasks.deferred)) == request.request_id
+            has_turn = is_oldest and (now_ms - tasks.uncached_at_ms) * demand.workers > _TURN_MS
+            has_room = demand.kv_cache_usage <= _USAGE_FOR_UNCACHED_STEP
+            if not (has_room or has_turn or now_ms >= self.deferral_ends_ms(state)):
+                return True
             tasks.uncached_at_ms = now_ms
-            return False
-        return True
+        tasks.deferred.pop(request.request_id, None)
+        return False
 
     def deferral_ends_ms(self, state: RequestState) -> float:
         """Return when a deferred step goes on at the latest. A first step has no such time."""
@@ -112,6 +114,7 @@ class Tasks:
         tasks = self._models.get(request.model)
         if tasks is not None:
             tasks.waiting.pop(request.request_id, None)
+            tasks.deferred.pop(request.request_id, None)
 
     def find_late_steps(self, now_ms: float) -> list[LateStep]:
         """Record and return a late step of at most two tenants for each model. Call this every second."""
