@@ -1,5 +1,8 @@
 """The benchmarks' busy fleet hands streams over through the real storage code, and runs the real remote engine."""
 
+import json
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
@@ -7,6 +10,7 @@ import pytest
 from benchmarks.support.busy_fleet.launcher import measure
 from benchmarks.support.busy_fleet.workloads import WORKLOADS, Lengths
 from benchmarks.tasks import RECLAIMS
+from tests.support.paths import REPO_ROOT
 
 
 def test_a_drain_moves_answers_with_their_kv_cache_and_without_a_stall() -> None:
@@ -57,3 +61,11 @@ def test_agents_that_outgrow_a_remote_servers_cache_finish_their_tasks(case: str
 
     assert figures["broken"] == 0
     assert figures["finished"] >= min_finished
+
+
+def test_admission_opens_again_after_a_short_burst() -> None:
+    output = subprocess.check_output([sys.executable, "-m", "tests.harnesses.admission_burst"], cwd=REPO_ROOT)
+    ttfts_s = json.loads(output)
+
+    assert 15 < max(ttfts_s["later_steps"]) < 30, "a step is late, but not for long"
+    assert None not in ttfts_s["first_steps"]

@@ -10,10 +10,11 @@ For `REOPEN_MS` after a late step, a request is deferred if running requests hol
     request                                goes on if the KV cache's usage is below
     a first step                           0 while a step is late, 50 % a minute later, and anything after two
     a later step that has its cache        anything
-    a later step that has lost its cache   50 %, or anything if no such step has gone on for `_TURN_MS`
+    a later step that has lost its cache   25 %
 
 The tasks that have their cache thus keep it until they finish, instead of evicting each other at every step. A deferral
 counts as waiting, so that no new task takes the room. It ends as soon as there is room, however late the step is.
+If no uncached step has found room for `_TURN_MS`, the oldest goes on regardless.
 """
 
 from __future__ import annotations
@@ -34,10 +35,9 @@ REOPEN_MS = 120_000.0
 """A task's cost shows only after many steps, so admission opens gradually over this time."""
 
 _USAGE_FOR_UNCACHED_STEP = 1 / 4  # The rest keeps the prefixes of tasks that are running a tool.
-_TURN_MS = 30_000.0  # For each worker. Otherwise, chats that hold half of the KV cache would stop all uncached steps.
+_TURN_MS = 30_000.0  # For each worker. Otherwise, chats that fill the KV cache would stop all uncached steps.
 _LONGEST_DEFERRAL = 3 / 4  # Of the deadline. The rest is for the queue and the prefill.
-_REPORT_LASTS_MS = 1_500.0  # A late step is reported every second.
-_MIN_PREFILL_MS = 1_000.0
+_MIN_PREFILL_MS = 1_000.0  # A shorter prefill evicts too little to be worth a wait of minutes.
 _MAX_MODELS = 1_024
 
 
@@ -52,7 +52,7 @@ class _ModelTasks:
 
     waiting: dict[str, _WaitingStep] = field(default_factory=dict)  # The later steps without a token, by request id.
     deferred: dict[str, None] = field(default_factory=dict)  # The ids of the deferred ones among them, oldest first.
-    late_until_ms: dict[str, float] = field(default_factory=dict)  # For the last two tenants with a late step.
+    late_at_ms: dict[str, float] = field(default_factory=dict)  # For the last two tenants with a late step.
     uncached_at_ms: float = -math.inf  # When a step that had lost its cache last went on.
 
     def reopened(self, tenant: str, now_ms: float) -> float:
@@ -61,8 +61,8 @@ class _ModelTasks:
         One other tenant does not suffice, because its flood would keep everyone's tasks out for ever. A new key still
         earns no task when each task has a key of its own.
         """
-        of_two_tenants = min(self.late_until_ms.values()) if len(self.late_until_ms) == 2 else -math.inf
-        return (now_ms - self.late_until_ms.get(tenant, of_two_tenants)) / REOPEN_MS
+        of_two_tenants = min(self.late_at_ms.values()) if len(self.late_at_ms) == 2 else -math.inf
+        return (now_ms - self.late_at_ms.get(tenant, of_two_tenants)) / REOPEN_MS
 
 
 class Tasks:
@@ -129,5 +129,5 @@ class Tasks:
     def record_late_step(self, step: LateStep, now_ms: float) -> None:
         """Close admission for a late step of this router or another."""
         tasks = self._models.setdefault(step.model, _ModelTasks())
-        others = [item for item in tasks.late_until_ms.items() if item[0] != step.tenant]
-        tasks.late_until_ms = dict([*others[-1:], (step.tenant, now_ms + _REPORT_LASTS_MS)])
+        others = [item for item in tasks.late_at_ms.items() if item[0] != step.tenant]
+        tasks.late_at_ms = dict([*others[-1:], (step.tenant, now_ms)])

@@ -57,7 +57,7 @@ class Demand:
             that is 1.5. The share is at least 1 divided by the number of routers.
         free_lanes: The same share of the lanes that are not decoding and for which there is enough KV cache.
         kv_cache_usage: The share of the worker's KV cache that running requests would hold, this one included.
-        cached_share: The share of its prompt that needs no prefill.
+        cached_share: The share of its prompt that needs no prefill. It is 1 on a server that offloads.
     """
 
     prefill_ms: float

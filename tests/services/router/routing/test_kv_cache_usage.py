@@ -45,9 +45,9 @@ def is_deferred_under_overload(fleet: Fleet) -> bool:
 @pytest.mark.parametrize(
     ("load", "is_deferred"),
     [
-        (paged(100), False),
+        (paged(40), False),
         (paged(700), True),
-        (remote(100), False),
+        (remote(40), False),
         (remote(700), True),
         (remote_without_size(700), False),
     ],
