@@ -24,7 +24,7 @@ from pydantic_core import from_json
 
 from segue_ingress.parsing.nesting import DoubtfulCallError
 from segue_ingress.parsing.scanner import Sink
-from segue_ingress.parsing.value_types import Schema, declarations, parameter_names, type_of
+from segue_ingress.parsing.value_types import Schema, is_declared, parameter_names, type_of
 
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 # Templates that print a value with Jinja's `string` filter teach the model Python's spelling.
@@ -70,7 +70,7 @@ class Arguments:
         if key not in WRAPPER_KEYS or self.keys:
             return False
         has_declared_parameters = bool(self.schema.get("properties"))
-        return has_declared_parameters and not declarations(key, self.schema)
+        return has_declared_parameters and not is_declared(key, self.schema)
 
     def unwrap(self) -> str | None:
         """If the complete arguments are only a wrapper, forget them and return the JSON of those that were meant."""

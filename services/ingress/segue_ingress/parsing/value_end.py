@@ -34,7 +34,7 @@ from segue_ingress.conversation.formats import CallFormat, TaggedArguments
 from segue_ingress.parsing.nesting import Nesting, Search
 from segue_ingress.parsing.scanner import GAP, Pattern, Reading, Scanner, Sink
 from segue_ingress.parsing.sentinels import MARKERS
-from segue_ingress.parsing.value_types import Schema, alternatives, declarations
+from segue_ingress.parsing.value_types import Schema, alternatives, is_declared
 
 TAG_KEY = re.compile(rf'[^<>"\n{MARKERS}]{{0,256}}')
 """Matches a parameter's name within its tag."""
@@ -117,7 +117,7 @@ class Value:
 
     def is_missing(self, key: str | None) -> bool:
         """Return whether the tool declares a parameter that the call still lacks."""
-        return key is not None and key not in self.given_keys and bool(declarations(key, self.schema))
+        return key is not None and key not in self.given_keys and is_declared(key, self.schema)
 
 
 class ValueEndFinder:

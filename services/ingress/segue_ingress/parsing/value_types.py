@@ -37,9 +37,13 @@ def type_of(value: object) -> str:
     return _TYPE_NAMES.get(type(value), "null")
 
 
-def declarations(name: str, parameters: Schema) -> list[object]:
-    """Return the schemas that declare a parameter, including those behind references and combinators."""
-    listings = (node.get("properties") for node in alternatives(parameters, parameters))
+def is_declared(name: str, parameters: Schema) -> bool:
+    """Return whether a schema declares a parameter, be it behind a reference, a combinator or a condition."""
+    return any(_declarations(name, parameters, conditional=conditional) for conditional in (False, True))
+
+
+def _declarations(name: str, parameters: Schema, *, conditional: bool) -> list[object]:
+    listings = (node.get("properties") for node in alternatives(parameters, parameters, conditional=conditional))
     return [listing[name] for listing in listings if isinstance(listing, Mapping) and name in listing]
 
 
@@ -51,10 +55,21 @@ def parameter_names(parameters: Schema) -> list[str]:
 
 
 def parameter_types(name: str, parameters: Schema) -> frozenset[str]:
-    """Return the types that a parameter's schema names, or all types if it names none."""
-    schemas = declarations(name, parameters) or [parameters.get("additionalProperties")]
+    """Return the types that a parameter's schema names, or all types if it names none.
+
+    A condition such as `then` can only narrow the types that always apply, so it counts only if there are none.
+    """
+    return (
+        _named_types(name, parameters, conditional=False)
+        or _named_types(name, parameters, conditional=True)
+        or ANY_TYPE
+    )
+
+
+def _named_types(name: str, parameters: Schema, *, conditional: bool) -> frozenset[str]:
+    schemas = _declarations(name, parameters, conditional=conditional) or [parameters.get("additionalProperties")]
     types: set[str] = set()
-    for node in alternatives({"anyOf": schemas}, parameters):
+    for node in alternatives({"anyOf": schemas}, parameters, conditional=conditional):
         names = node.get("type")
         if names is not None:
             for word in _bounded_list(names):
@@ -66,11 +81,17 @@ def parameter_types(name: str, parameters: Schema) -> frozenset[str]:
             types.update(map(type_of, _bounded_list(node["enum"])))
         if types and node.get("nullable") is True:
             types.add("null")
-    return (ANY_TYPE & types) or ANY_TYPE
+    return ANY_TYPE & types
 
 
-def alternatives(schema: object, root: Schema) -> Iterator[Schema]:
-    """Yield a schema and the schemas that it refers to or combines, breadth first. `$ref`s are resolved in `root`."""
+def alternatives(schema: object, root: Schema, *, conditional: bool = False) -> Iterator[Schema]:
+    """Yield a schema and the schemas that it refers to or combines, breadth first.
+
+    Args:
+        schema: The first schema.
+        root: The schema in which `$ref`s are resolved.
+        conditional: Whether to include the schemas that apply only in some cases, as those under `then` do.
+    """
     nodes = [schema]  # The list grows while it is iterated.
     for node in islice(nodes, _MAX_SUBSCHEMAS):
         if isinstance(node, Mapping):
@@ -80,6 +101,17 @@ def alternatives(schema: object, root: Schema) -> Iterator[Schema]:
             reference = node.get("$ref")
             if isinstance(reference, str) and len(reference) <= _MAX_REFERENCE_CHARACTERS:
                 nodes.append(resolve(reference, root))
+            if conditional:
+                nodes += _conditional_schemas(node)
+
+
+def _conditional_schemas(node: Schema) -> list[object]:
+    schemas = [node[keyword] for keyword in ("then", "else") if keyword in node]
+    for keyword in ("dependentSchemas", "dependencies"):
+        by_property = node.get(keyword)
+        if isinstance(by_property, Mapping):
+            schemas += islice(by_property.values(), _MAX_SUBSCHEMAS)
+    return schemas
 
 
 def resolve(reference: str, root: Schema) -> object:
