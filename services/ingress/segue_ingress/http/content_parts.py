@@ -27,10 +27,17 @@ from segue_ingress.http.omissions import declared_type, omit
 type _Object = dict[str, Any]
 
 _TEXT_TYPES = ("text", "input_text", "output_text")
-_REASONING_TYPES = ("reasoning", "thinking", "reasoning_text", "reasoning_content", "summary_text")
-_REASONING_KEYS = ("text", "reasoning", "thinking", "reasoning_content", "content", "summary")
+_REASONING_TYPES = (
+    *("reasoning", "thinking", "reasoning_text", "reasoning_content", "summary_text"),
+    *("reasoning.text", "reasoning.summary", "reasoningContent"),  # OpenRouter's and Bedrock's.
+)
+_REASONING_KEYS = (
+    *("text", "reasoning", "thinking", "reasoning_content", "content", "summary"),
+    *("reasoningContent", "reasoningText"),
+)
 _IMAGE_TYPES = ("image_url", "input_image", "image")
 _PROCESSOR_OPTIONS = ("min_pixels", "max_pixels", "resized_width", "resized_height")  # Qwen's clients send them.
+_VIDEO_OPTIONS = ("fps", "nframes", "min_frames", "max_frames", "total_pixels")  # Likewise.
 
 # Only a content part has one of these types.
 _MEDIA_TYPE = re.compile(
@@ -41,12 +48,15 @@ _MEDIA_TYPE = re.compile(
 _MEDIA_WORDS = ("image", "audio", "video", "file", "document", "media", "resource", "inline_data", "inlineData")
 _MIME_KEYS = ("mimeType", "mime_type", "mediaType", "media_type")
 _BYTES_KEYS = ("data", "blob", "base64", "file_data")
+_PLAIN_TEXT = re.compile(r'[^ "]{0,200}[ "]')  # Neither base64 nor a URL begins like this.
 _DATA_URL = re.compile(r"data:(?P<mime>[^,]{0,200});base64,")
 _TEXT_MIME = re.compile(r"text/|application/(json|xml|yaml|x-yaml|toml|javascript)\b")
 
 _CACHE_MARKERS = ("cache_control", "prompt_cache_breakpoint")  # Clients move them in every turn.
 _PART_OPTIONS = frozenset({"type", *_CACHE_MARKERS})
-_MEDIA_OPTIONS = _PART_OPTIONS | {"uuid", "detail", "format", "source_type", *_MIME_KEYS, *_PROCESSOR_OPTIONS}
+_MEDIA_OPTIONS = _PART_OPTIONS.union(
+    ("uuid", "detail", "format", "source_type", "providerOptions"), _MIME_KEYS, _PROCESSOR_OPTIONS, _VIDEO_OPTIONS
+)
 # An object of one of these types is a record unless it has these keys, as {"name": "title", "type": "text"} is.
 _CONTENT_KEYS = {
     **dict.fromkeys(_TEXT_TYPES, ("text",)),
@@ -111,7 +121,8 @@ def _read_answer_part(part: _Object, served: Collection[str]) -> object:
     kind = declared_type(part)
     if kind in served:
         return part
-    if kind in _REASONING_TYPES:
+    only_key = next(iter(part)) if len(part) == 1 else None
+    if (kind or only_key) in _REASONING_TYPES:
         return {"type": "thinking", "thinking": _reasoning_in(part)}
     if kind and isinstance(part.get("text"), str):
         return {"type": "text", "text": part["text"]}
@@ -206,11 +217,31 @@ def _media_type(part: _Object) -> str | None:
         return None
 
     file = _file_of(kind, part)
+    return kind if _holds_bytes(kind, file) or _only_names_file(kind, file) else None
+
+
+def _holds_bytes(kind: str, file: _Object) -> bool:
+    """Return whether an object has a file's content. A record may have a number under `bytes`."""
+    if any(isinstance(file.get(key), str) for key in ("blob", "base64", "bytes", "file_data")):
+        return True
+    if file.keys() & {"data", kind} and _is_binary(_mime_type(file)):
+        return True
+    url = file.get(f"{kind}_url")
+    return isinstance(url, dict) or (isinstance(url, str) and url.startswith("data:"))
+
+
+def _only_names_file(kind: str, file: _Object) -> bool:
+    """Return whether an object has nothing to read but a file's address, id or encoded data, unlike a record."""
     keys = file.keys() - _MEDIA_OPTIONS
-    has_file = not keys.isdisjoint(("blob", "base64", "bytes", "file_data", "file_id", f"{kind}_url"))
-    has_binary_data = "data" in keys and _is_binary(_mime_type(file))
-    has_nothing_else = all(key in (kind, "url", "data") and isinstance(file[key], str) for key in keys)
-    return kind if has_file or has_binary_data or has_nothing_else else None
+    references = {"file_id", f"{kind}_url"}
+    if keys & references:
+        return keys <= references | {"id", "filename"}
+    data = file.get("data")
+    if kind in ("document", "file") and isinstance(data, str) and _PLAIN_TEXT.match(data):  # As in Cohere's results.
+        return False
+    if kind == "video" and isinstance(file.get(kind), list):  # Its frames.
+        keys.remove(kind)
+    return all(key in (kind, "url", "data") and isinstance(file[key], str) for key in keys)
 
 
 def _image_part(kind: str, part: _Object) -> ImagePart:

@@ -35,6 +35,9 @@ RECORDS: list[list[Any]] = [
     [{"name": "title", "type": "text"}, {"type": 3}, {}],
     [{"type": "document", "source": "wiki", "content": "Paper jam"}, {"type": "search_result", "snippet": "Jam"}],
     [{"type": "resource_link", "uri": "tickets://7"}, {"type": "document", "document": {"data": {"id": 7}}}],
+    [{"type": "file", "name": "a.py", "bytes": 120}],
+    [{"type": "file", "file_id": "f", "name": "a.py"}, {"type": "video", "title": "Cats", "video_url": "https://a.b"}],
+    [{"type": "document", "document": {"data": "Paper jam"}}, {"type": "document", "document": {"data": '{"id":7}'}}],
     [1, 2.5, None, "a", ["b"]],
 ]
 TEXTS: list[tuple[Json, str]] = [
@@ -61,6 +64,11 @@ MEDIA: list[Json] = [
     {"type": "input_file", "file_data": "data:text/plain;base64,/w=="},
     {"type": "document", "title": "T", "source": {"type": "url", "url": "https://example.com/a.pdf"}},
     {"type": "document", "source": {"type": "file", "file_id": "f"}},
+    {"type": "file", "file_id": "f", "filename": "a.pdf", "id": "lc_1"},
+    {"type": "image", "image_url": "data:image/png;base64,AAAA", "alt": "A shoe"},
+    {"type": "image", "image": "AAAA", "mediaType": "image/png", "providerOptions": {}},
+    {"type": "video", "video": "file:///a.mp4", "fps": 1.0},
+    {"type": "video", "video": ["file:///1.png", "file:///2.png"]},
 ]
 REASONING: list[Json] = [
     {"type": "reasoning", "reasoning": "Hm."},
@@ -68,6 +76,9 @@ REASONING: list[Json] = [
     {"type": "reasoning", "summary": [{"type": "summary_text", "text": "Hm."}]},
     {"type": "reasoning_content", "reasoning_content": {"text": "Hm."}},
     {"type": "thinking", "thinking": "Hm."},
+    {"type": "reasoning.text", "text": "Hm.", "format": "unknown"},
+    {"type": "reasoning.summary", "summary": "Hm."},
+    {"reasoningContent": {"reasoningText": {"text": "Hm.", "signature": "s"}}},
 ]
 
 in_every_api = pytest.mark.parametrize("api", APIS)
