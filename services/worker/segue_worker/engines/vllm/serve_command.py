@@ -124,6 +124,11 @@ def _hub_id(model: str) -> str | None:
 
 def _refuse_variable(subject: str, variable: str) -> None:
     """Raise `StartError` if there is a `variable`, which would otherwise be taken letter for letter."""
+    if variable.startswith("<"):
+        raise StartError(
+            f"--vllm-args has the placeholder {variable} in {subject}",
+            remedy="replace it, or put the value in single quotes",
+        )
     if variable:
         name = re.match(r"\$\{?([\w@*]+)", variable)  # Quote only the name, because a default may be a secret.
         found = f"the variable ${name[1]}" if name else "an expression such as $(...)"

@@ -25,6 +25,7 @@ _PIECE = "|".join(
         r"(?<=\S)\\ (?=[^\s|&;<>-])",
         _EXPANSION,
         r"\$'(?:\\.|[^'\\])*'",  # Only a shell knows the escapes of $'text'.
+        r"<[A-Za-z][\w.-]*>",  # A placeholder, which counts as a variable.
         r"""[^\s'"\\|&;<>]""",
     )
 )
@@ -49,7 +50,7 @@ class Word(NamedTuple):
     Attributes:
         text: The word without its quotes and escapes.
         source: The word as it was written.
-        variable: Its first variable or command substitution, which nothing has expanded. Most words have none.
+        variable: Its first variable, command substitution or placeholder such as `<PORT>`. Most words have none.
     """
 
     text: str
@@ -115,6 +116,6 @@ def _read_word(source: str) -> Word:
             text += piece[1:]
         else:
             text += piece
-            if len(piece) > 1:  # Only an expansion is longer than a character.
+            if len(piece) > 1:  # Only an expansion or a placeholder is longer than a character.
                 variables.append(piece)
     return Word(text, source, variables[0] if variables else whole_variable(text))
