@@ -45,6 +45,8 @@ _MACHINE_MEMORY_DIVISOR = 16
 """Without a memory limit, a worker takes 1/16 of the memory, so that the workers of eight GPUs take half."""
 # A name with an optional final asterisk, or an asterisk alone. The ranges are printable ASCII without space and "*".
 _ALIAS = re.compile(r"[!-)+-~]{1,255}\*?|\*")
+# Group 1 is quoted or escaped text, in which `#` begins no comment.
+_SHELL_COMMENT = re.compile(r"""('[^']*'|"(?:\\.|[^"\\])*"|\\\S)|(?<!\S)#[^\n]*""", re.DOTALL)
 
 
 def default_host_memory_bytes() -> int:
@@ -395,7 +397,7 @@ class WorkerSettings(ServiceSettings):
     @field_validator("vllm_args")
     @classmethod
     def _check_quoting(cls, value: str) -> str:
-        shlex.split(value)  # Raises ValueError for an unclosed quote.
+        shlex.split(_SHELL_COMMENT.sub(r"\1", value))  # Raises ValueError for an unclosed quote.
         return value
 
     @field_validator("engine_url")

@@ -48,6 +48,7 @@ _REASONING_PARSERS = (
     *("hy_v3", "hy_v4", "k2_horizon", "minimax_m3", "seed_oss", "plamo3", "cohere_command3", "cohere_command4"),
 )
 _JSON_FLAGS = ("--default-chat-template-kwargs", "--override-generation-config")
+_OPERATOR = re.compile(r"\d?[|&;<>]+\d?")
 
 
 def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
@@ -198,6 +199,13 @@ def _translate(flag: Flag, settings: WorkerSettings) -> dict[str, Any] | None:
         case "--chat-template" | "--default-chat-template-kwargs" | "--override-generation-config", value:
             return {name.removeprefix("--").replace("-", "_"): value}
         case "--served-model-name", first, *_:
+            # The chart quotes each item of a list, so an operator among them would become a name.
+            operator = next(filter(_OPERATOR.fullmatch, flag.values), None)
+            if operator:
+                raise StartError(
+                    f"--vllm-args has the shell's operator `{operator}` in {flag.name}",
+                    remedy="remove it and the rest of the shell's command",
+                )
             aliases = (alias for alias in flag.values if alias != (settings.served_model_name or first))
             return {"served_model_name": first, "aliases": (*settings.aliases, *aliases)}
         case "--generation-config", source if source != "auto":

@@ -324,6 +324,8 @@ def test_the_shells_syntax_adds_no_value_and_drops_no_flag(command: str) -> None
         ("--served-model-name chat team-$TEAM", r"the variable \$TEAM in --served-model-name"),
         ("--max-model-len=$LEN", r"the variable \$LEN in --max-model-len"),
         ("'--max-model-len' '$(LEN)'", "in --max-model-len"),  # As the chart quotes a list.
+        ("'--served-model-name' 'chat' '|' 'tee' 'log'", r"operator `\|` in --served-model-name"),
+        ("'--served-model-name' 'chat' '2>&1'", "operator `2>&1` in --served-model-name"),
         ("--hf-token ${TOKEN:-SECRET}", r"the variable \$TOKEN in --hf-token"),
         ("--tool-call-parser $PARSER", "in --tool-call-parser"),
         ("--default-chat-template-kwargs.a $A --default-chat-template-kwargs.b 1", r"the variable \$A"),
@@ -354,6 +356,13 @@ def test_shell_syntax_that_would_take_effect_is_refused(command: str, message: s
 )
 def test_quoted_or_escaped_shell_syntax_is_an_ordinary_value(written: str, value: str) -> None:
     assert shlex.split(paste(f"--hf-overrides {written} -tp 2").vllm_args) == ["--hf-overrides", value, "-tp", "2"]
+
+
+def test_a_comment_may_have_an_apostrophe() -> None:
+    settings = paste("--seed 1  # Don't change it.\n--served-model-name 'a#b' --hf-overrides ' #c'")
+    assert (settings.model_name, settings.vllm_args) == ("a#b", "--seed 1 --hf-overrides ' #c'")
+    with pytest.raises(ValueError, match="No closing quotation"):
+        WorkerSettings.model_validate({"engine": "vllm", "vllm_args": "--hf-overrides a#'b"})
 
 
 def test_a_variable_is_harmless_where_the_workers_setting_wins() -> None:
