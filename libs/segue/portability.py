@@ -43,7 +43,20 @@ POLL_PEER_CLOSED = _POLLRDHUP if _LINUX else select.POLLHUP
 
 def schedulable_cores() -> int:
     """Return the number of cores that this process may run on, whatever its container's CPU limit."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return len(cpu_affinity())
+
+
+def cpu_affinity() -> set[int]:
+    """Return the ids of the cores that the calling thread may run on."""
+    return os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set(range(os.cpu_count() or 1))
+
+
+def set_cpu_affinity(cores: set[int]) -> None:
+    """Move every thread of this process to these cores, on Linux."""
+    if hasattr(os, "sched_setaffinity"):
+        for thread in Path("/proc/self/task").iterdir():
+            with suppress(ProcessLookupError):  # The thread has ended meanwhile.
+                os.sched_setaffinity(int(thread.name), cores)
 
 
 def set_thread_niceness(niceness: int) -> None:

@@ -7,10 +7,7 @@ the host lets vLLM spawn a short-lived process in its place, and adopts that pro
 from __future__ import annotations
 
 import multiprocessing
-import os
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import suppress
-from pathlib import Path
 
 from segue import portability
 
@@ -24,12 +21,10 @@ def adopt_binding_of_spawned_process() -> None:
     """
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor:
         cores, memory_policy = executor.submit(_read_binding).result(_SPAWN_TIMEOUT_S)
-    for thread in Path("/proc/self/task").iterdir():
-        with suppress(ProcessLookupError):  # The thread has ended meanwhile.
-            os.sched_setaffinity(int(thread.name), cores)
+    portability.set_cpu_affinity(cores)
     if memory_policy is not None:
         portability.set_memory_policy(memory_policy)
 
 
 def _read_binding() -> tuple[set[int], portability.MemoryPolicy | None]:
-    return os.sched_getaffinity(0), portability.memory_policy()
+    return portability.cpu_affinity(), portability.memory_policy()
