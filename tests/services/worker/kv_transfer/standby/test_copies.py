@@ -222,6 +222,7 @@ async def test_a_copy_that_waits_for_s3_delays_no_other(start):
     source.storage.tiers.local.remove(lambda key: True)
 
     second = await start("second")
+    await until(lambda: second.peers.find("primary"))  # Otherwise the other copy would turn to S3 too.
     other_prompt = random_tokens(len(PROMPT), seed=1)
     with stalled(second.store, "read_into") as is_reading:
         first.storage.standby.begin_drain()
