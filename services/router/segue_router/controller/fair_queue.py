@@ -53,7 +53,7 @@ from segue.protocol.common import WorkerProcess
 RECHECK_MS = 1_000.0
 """How often a deferred request is planned again, unless there are many."""
 
-_MAX_RECHECKS_PER_S = 20  # Plans run on the event loop that forwards tokens.
+_MAX_RECHECKS_PER_S = 20  # For each model. Plans run on the event loop that forwards tokens.
 _MAX_IDLE_SUBQUEUES = 4_096
 
 
@@ -172,9 +172,11 @@ class FairQueue:
         """The mean `cost` of the queued requests, in tokens, or 0 if there are none."""
         return self._total_cost / max(1, len(self))
 
-    def recheck_ms(self) -> float:
-        """Return when to plan a deferred request again. Among many, some request soon finds any room."""
-        return max(RECHECK_MS, 1_000 * self.counts[WaitReason.DEFERRED] / _MAX_RECHECKS_PER_S)
+    def recheck_ms(self, model: str) -> float:
+        """Return when to plan a deferred request again. Among many for one model, some request soon finds any room."""
+        subqueues = (subqueue for (queued_model, _), subqueue in self._subqueues.items() if queued_model == model)
+        deferred = sum(len(subqueue.waiters.get(WaitReason.DEFERRED, ())) for subqueue in subqueues)
+        return max(RECHECK_MS, 1_000 * deferred / _MAX_RECHECKS_PER_S)
 
     def get(self, request_id: str) -> Waiter | None:
         """Return a request's entry, or None if it is not queued."""

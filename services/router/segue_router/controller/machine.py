@@ -657,7 +657,8 @@ class RouterMachine:
             case Defer(max_ms):
                 state.wait.no_worker_since_ms = None
                 state.wait.hashed = plan.hashed
-                self._enqueue(state, WaitReason.DEFERRED, timeout_ms=min(max_ms, self._queue.recheck_ms()))
+                timeout_ms = min(max_ms, self._queue.recheck_ms(state.request.model))
+                self._enqueue(state, WaitReason.DEFERRED, timeout_ms=timeout_ms)
             case None:
                 return True
         return False
@@ -827,7 +828,7 @@ class RouterMachine:
         state.wait.oldest_since_ms = None
         state.wait.admitted = True
         # The plan's `prompt` has the chunk hashes for `LoadAssumed`. Free them, because a stream may run for minutes.
-        state.plan.source = replace(state.plan.source, prompt=NO_PROMPT)
+        state.plan.source = replace(state.plan.source, prompt=NO_PROMPT, hashed=())
 
         self._offer_slots.answered(attempt.process)
         self._wake_rounds.on_accepted(state.request_id, was_woken=state.wait.checked_out is not None)

@@ -14,14 +14,13 @@ For `REOPEN_MS` after a late step, a request is deferred if running requests hol
 
 The tasks that have their cache thus keep it until they finish, instead of evicting each other at every step. A deferral
 counts as waiting, so that no new task takes the room. It ends as soon as there is room, however late the step is.
-If no uncached step has found room for `_TURN_MS`, the oldest goes on regardless.
+Even without room, the oldest deferred step gets a turn every `_TURN_MS`.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from cachetools import LRUCache
 
@@ -41,9 +40,12 @@ _MIN_PREFILL_MS = 1_000.0  # A shorter prefill evicts too little to be worth a w
 _MAX_MODELS = 1_024
 
 
-class _WaitingStep(NamedTuple):
+@dataclass(slots=True)
+class _WaitingStep:
     tenant: str
-    late_from_ms: float
+    since_ms: float
+    prefill_ms: float = 0.0  # By its latest plan.
+    is_released: bool = False  # It has had room or its turn, which a declined offer must not take away.
 
 
 @dataclass(slots=True)
@@ -53,7 +55,7 @@ class _ModelTasks:
     waiting: dict[str, _WaitingStep] = field(default_factory=dict)  # The later steps without a token, by request id.
     deferred: dict[str, None] = field(default_factory=dict)  # The ids of the deferred ones among them, oldest first.
     late_at_ms: dict[str, float] = field(default_factory=dict)  # For the last two tenants with a late step.
-    uncached_at_ms: float = -math.inf  # When a step that had lost its cache last went on.
+    oldest_released_at_ms: float = -math.inf  # When the oldest uncached step of that time last went on.
 
     def reopened(self, tenant: str, now_ms: float) -> float:
         """Return the time since a step of this tenant, or steps of two others, were late, in units of `REOPEN_MS`.
@@ -87,19 +89,26 @@ class Tasks:
         tasks = self._models.setdefault(request.model, _ModelTasks())
         reopened = tasks.reopened(request.tenant, now_ms)
         if request.task_step is TaskStep.FIRST:
-            return reopened < 1 and (not has_capacity or demand.kv_cache_usage >= reopened)
+            # A step that is still late is reported only once a second, so admission stays closed a little longer.
+            max_usage = max(0.0, reopened - 2 * RECHECK_MS / REOPEN_MS)
+            return reopened < 1 and (not has_capacity or demand.kv_cache_usage > max_usage)
 
-        late_from_ms = now_ms + demand.prefill_ms + self.late_ms
-        tasks.waiting.setdefault(request.request_id, _WaitingStep(request.tenant, late_from_ms))
+        step = tasks.waiting.setdefault(request.request_id, _WaitingStep(request.tenant, since_ms=now_ms))
+        step.prefill_ms = demand.prefill_ms
+        if not has_capacity:  # It keeps its place among the deferred steps, and is judged again later.
+            return False
+
         has_lost_its_cache = demand.cached_share < 1 / 2 and demand.prefill_ms > _MIN_PREFILL_MS
-        if reopened < 1 and has_lost_its_cache and has_capacity:  # Without capacity, it is judged again later.
+        if reopened < 1 and has_lost_its_cache and not step.is_released:
             tasks.deferred[request.request_id] = None
             is_oldest = next(iter(tasks.deferred)) == request.request_id
-            has_turn = is_oldest and (now_ms - tasks.uncached_at_ms) * demand.workers > _TURN_MS
+            has_turn = is_oldest and (now_ms - tasks.oldest_released_at_ms) * demand.workers > _TURN_MS
             has_room = demand.kv_cache_usage <= _USAGE_FOR_UNCACHED_STEP
             if not (has_room or has_turn or now_ms >= self.deferral_ends_ms(state)):
                 return True
-            tasks.uncached_at_ms = now_ms
+            step.is_released = True
+            if is_oldest:  # Short steps that find room must not put off the turn of a long one.
+                tasks.oldest_released_at_ms = now_ms
         tasks.deferred.pop(request.request_id, None)
         return False
 
@@ -120,7 +129,8 @@ class Tasks:
         """Record and return a late step of at most two tenants for each model. Call this every second."""
         steps: list[LateStep] = []
         for model, tasks in self._models.items():
-            tenants = dict.fromkeys(step.tenant for step in tasks.waiting.values() if now_ms > step.late_from_ms)
+            late = (step for step in tasks.waiting.values() if now_ms - step.since_ms - step.prefill_ms > self.late_ms)
+            tenants = dict.fromkeys(step.tenant for step in late)
             steps += [LateStep(model, tenant) for tenant in list(tenants)[:2]]
         for step in steps:
             self.record_late_step(step, now_ms)
