@@ -133,11 +133,13 @@ class Workload:
             await self._open_agents(settings.overflow_agents if condition == "overflow" else settings.agents)
 
             before = await self._fleet.counters()
+            cpu_before_ms = self._fleet.cpu_ms()
             self._steps = []
             steps = settings.steady_steps if condition == "steady" else settings.overflow_steps
             await self._run(self._script(steps))
             await self._fleet.settle()
-            return summarize(self._steps, await self._fleet.counters() - before)
+            cpu_ms = self._fleet.cpu_ms() - cpu_before_ms
+            return summarize(self._steps, await self._fleet.counters() - before, cpu_ms)
         finally:
             self._fleet.signal_all(signal.SIGSTOP)
 
@@ -185,7 +187,7 @@ class Workload:
         return self._text.text(self._text.continuation(tokens))
 
 
-def summarize(steps: Sequence[Step], paths: Counter[str]) -> Summary:
+def summarize(steps: Sequence[Step], paths: Counter[str], cpu_ms: Counter[str]) -> Summary:
     """Summarize a round. Throughput is over the time that agents waited for answers, without their tools' time."""
     for attempt in (attempt for step in steps for attempt in step.attempts):
         paths[f"requests_on_{attempt['worker']}"] += 1
@@ -199,6 +201,7 @@ def summarize(steps: Sequence[Step], paths: Counter[str]) -> Summary:
         "prompt_tokens": sum(step.stream.usage["prompt_tokens"] for step in steps),
         "recomputed_tokens": sum(step.recomputed_tokens for step in steps),
         "resumed_streams": sum(len(step.attempts) > 1 for step in steps),
+        "cpu_ms_per_step": {process: round(used / len(steps), 1) for process, used in cpu_ms.items()},
         "paths": paths,
         "ttfts_ms": ttfts_ms,
     }

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import httpx2
 
+from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.dynamo import DYNAMO_VLLM_PYTHON, dynamo_front_end, dynamo_worker
 from benchmarks.support.servers import (
     LMCACHE_PYTHON,
@@ -34,6 +35,7 @@ from segue_cli.embedded.minio import MINIO
 from segue_cli.embedded.models import served_name
 from segue_cli.embedded.ports import free_ports
 from segue_worker.settings import WorkerSettings
+from tests.support.processes import descendants
 
 NODES = 2
 _SEGUE_WAKE_S = 3.0
@@ -62,6 +64,21 @@ class Fleet(ABC):
         pid = self._node_children(node)[-1].pid
         assert pid is not None
         os.kill(pid, signal.SIGTERM)
+
+    def cpu_ms(self) -> Counter[str]:
+        """Return the CPU time so far of each kind of process. `model` is vLLM, in one process or in two.
+
+        A worker with the native engine runs the model itself, so its time includes the model's.
+        """
+        used = Counter[str]()
+        for child in self._children():
+            assert child.pid is not None
+            kind = re.sub(r"-\d+$", "", child.spec.name)
+            own_kind = "model" if kind == "vllm" else kind
+            used[own_kind] += round(1_000 * cpu_seconds(child.pid))
+            children_kind = "model" if kind == "worker" else own_kind
+            used[children_kind] += round(1_000 * sum(map(cpu_seconds, descendants(child.pid))))
+        return used
 
     async def wake(self) -> None:
         """Resume the system after SIGSTOP, and wait until every worker can receive requests."""
