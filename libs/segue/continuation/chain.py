@@ -38,13 +38,15 @@ A different token at position 300 changes chunk 1 and every later node, although
 Frozen (stored caches depend on it): both formulas.
 """
 
+import itertools
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
-from segue.continuation.hashing import Tokens, chunk_digests, derive, pack_tokens, to_raw
+from segue.continuation.hashing import Tokens, chunk_digests, derive, pack_tokens, sibling_digests, to_raw
 
 _TOKEN_BYTES = 4
 
@@ -62,6 +64,10 @@ class Node(NamedTuple):
     is_tail: bool = False
 
 
+# Builds a node from a tuple of all its fields. Unlike `Node(...)`, it runs no Python code, and a prompt has many.
+_node_of = partial(tuple.__new__, Node)
+
+
 def root(fingerprint: str, salt: str, chunking: Chunking) -> str:
     """Return the parent hash of the first chunk. For a request, `salt` must be its `prefix_salt`."""
     return derive("root", to_raw(fingerprint, "fingerprint"), chunking.chunk_tokens, to_raw(salt, "salt")).hex()
@@ -74,7 +80,13 @@ def node_hash(parent: str, tokens: Tokens, chunking: Chunking = NATIVE_CHUNKING)
         IdentityError: If neither a chunk nor a tail has that many tokens.
     """
     chunking.check_length(len(tokens))
-    return _hash(to_raw(parent, "parent"), pack_tokens(tokens))
+    return node_hashes(parent, tokens, [len(tokens)])[0]
+
+
+def node_hashes(parent: str, tokens: Tokens, lengths: Iterable[int]) -> list[str]:
+    """Return the `node_hash` of `tokens[:length]` for each of the `lengths`, which must be those of chunks or tails."""
+    sizes = [length * _TOKEN_BYTES for length in lengths]
+    return [digest.hex() for digest in sibling_digests(to_raw(parent, "parent"), pack_tokens(tokens), sizes)]
 
 
 def chunk_hashes(parent: str, tokens: Tokens, chunking: Chunking = NATIVE_CHUNKING) -> list[str]:
@@ -120,26 +132,24 @@ def tails_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking 
 
 def _chunks(parent: str, packed: bytes, start: int, chunking: Chunking) -> Iterator[Node]:
     length = chunking.chunk_tokens
-    for digest in chunk_digests(bytes.fromhex(parent), packed, length * _TOKEN_BYTES):
-        chunk_hash = digest.hex()
-        yield Node(chunk_hash, parent, start, start + length)
-        parent = chunk_hash
-        start += length
+    digests = chunk_digests(bytes.fromhex(parent), packed, length * _TOKEN_BYTES)
+    hashes, earlier_hashes = itertools.tee(map(bytes.hex, digests))
+    parents = itertools.chain([parent], earlier_hashes)
+    starts = itertools.count(start, length)
+    ends = itertools.count(start + length, length)
+    return map(_node_of, zip(hashes, parents, starts, ends, itertools.repeat(False), strict=False))
 
 
 def _tails(parent: str, packed: bytes, start: int, chunking: Chunking) -> tuple[Node, ...]:
     longest = min(len(packed) // _TOKEN_BYTES, chunking.chunk_tokens - 1)
-    counts = range(chunking.tail_tokens, longest + 1, chunking.tail_tokens)
-    return tuple(_tail(parent, packed[: count * _TOKEN_BYTES], start) for count in counts)
+    lengths = range(chunking.tail_tokens, longest + 1, chunking.tail_tokens)
+    return _tails_of_lengths(parent, packed, start, lengths)
 
 
-def _tail(parent: str, packed: bytes, start: int) -> Node:
-    return Node(_hash(bytes.fromhex(parent), packed), parent, start, start + len(packed) // _TOKEN_BYTES, is_tail=True)
-
-
-def _hash(parent: bytes, packed: bytes) -> str:
-    """Return the hash of one node, given its parent's raw hash and its token ids packed as u32."""
-    return next(chunk_digests(parent, packed, len(packed))).hex()
+def _tails_of_lengths(parent: str, packed: bytes, start: int, lengths: Sequence[int]) -> tuple[Node, ...]:
+    digests = sibling_digests(bytes.fromhex(parent), packed, [length * _TOKEN_BYTES for length in lengths])
+    pairs = zip(digests, lengths, strict=True)
+    return tuple([_node_of((digest.hex(), parent, start, start + length, True)) for digest, length in pairs])
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,9 +211,9 @@ class Chain:
     @property
     def tail(self) -> Node | None:
         """The longest possible tail, which is the one to store, or None if too few tokens remain."""
-        step = self.chunking.tail_tokens * _TOKEN_BYTES
-        packed = self.remainder[: len(self.remainder) // step * step]  # Rounded down, such as from 88 tokens to 80.
-        return _tail(self.head, packed, self.full_end) if packed else None
+        rest = len(self.remainder) // _TOKEN_BYTES
+        length = rest - rest % self.chunking.tail_tokens  # Rounded down, such as from 88 tokens to 80.
+        return _tails_of_lengths(self.head, self.remainder, self.full_end, [length])[0] if length else None
 
     @property
     def nodes(self) -> tuple[Node, ...]:

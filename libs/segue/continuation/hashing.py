@@ -8,7 +8,6 @@ and position determine the type. APIs, messages and keys write ids as lowercase 
 Frozen (stored caches depend on it): the context prefix, the domain names and the field encoding.
 """
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Literal
 
@@ -63,6 +62,11 @@ def chunk_digests(parent: bytes, packed: bytes, size: int) -> Iterator[bytes]:
         yield parent
 
 
+def sibling_digests(parent: bytes, packed: bytes, sizes: Iterable[int]) -> list[bytes]:
+    """Return H("chunk", parent, the first `size` bytes of `packed`) for each of the `sizes`."""
+    return [_CHUNK_HASHER.copy().update(parent + size.to_bytes(4, "little") + packed[:size]).digest() for size in sizes]
+
+
 def _encode(field: Field) -> bytes | memoryview:
     if isinstance(field, bytes):
         encoded: bytes | memoryview = field
@@ -87,7 +91,7 @@ def to_raw(text: str, label: str, size: int = HASH_BYTES) -> bytes:
     Raises:
         IdentityError: If the text is not exactly `2 * size` lowercase hex digits.
     """
-    if not isinstance(text, str) or not re.fullmatch(f"[0-9a-f]{{{2 * size}}}", text):
+    if not isinstance(text, str) or len(text) != 2 * size or text.strip("0123456789abcdef"):
         raise IdentityError(f"{label} is {text!r}: expected {2 * size} lowercase hex digits")
     return bytes.fromhex(text)
 

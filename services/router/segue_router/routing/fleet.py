@@ -459,8 +459,9 @@ class Fleet:
         prefill_start_ms = now_ms + max(candidate.queue_ms, candidate.load_ms) + candidate.restore_ms
         ready_ms_by_hash = {
             chunk.hash: prefill_start_ms + max(0, chunk.end - candidate.cached_tokens) * candidate.prefill_ms_per_token
-            for chunk in prompt.chunks.get(candidate.fingerprint, ())
-            if view.worker not in self.prefix_index.in_gpu(chunk.hash)
+            for workers, chunks in self.prefix_index.group_by_workers(prompt.chunks.get(candidate.fingerprint, ()))
+            if view.worker not in workers
+            for chunk in chunks
         }
         prefixes = self.prefix_index.assume(view.worker, ready_ms_by_hash)
 

@@ -40,7 +40,7 @@ passes that on to the worker, because the end of a shared prefix is a good bound
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
@@ -255,13 +255,9 @@ def match_whole_chunks(chain: chains.Chain, index: PrefixIndex) -> dict[str, Pre
     """Return each worker's longest prefix in device pages that ends with a whole chunk."""
     # Match from the end of the prompt, so that a worker's first match is its longest.
     longest: dict[str, Prefix] = {}
-    previous_workers: Collection[str] = ()
-    for chunk in reversed(chain.chunks):
-        workers = index.in_gpu(chunk.hash)
-        if workers != previous_workers:  # The same workers would all have a longer match already.
-            previous_workers = workers
-            matches_here = dict.fromkeys(workers, Prefix(chunk.end, chunk.hash))
-            longest = matches_here | longest  # A worker that is in `longest` keeps its longer match.
+    for workers, chunks in index.group_by_workers(chain.chunks[::-1]):
+        matches_here = dict.fromkeys(workers, Prefix(chunks[0].end, chunks[0].hash))
+        longest = matches_here | longest  # A worker that is in `longest` keeps its longer match.
     return longest
 
 
@@ -284,7 +280,7 @@ def _match_device_pages(request: GenerationRequest, chain: chains.Chain, index: 
 def _match_running_prefills(chain: chains.Chain, index: PrefixIndex) -> dict[str, list[Prefix]]:
     """Return the longest prefixes that each worker is prefilling, longest first. Workers report only whole chunks."""
     by_worker: dict[str, list[Prefix]] = {}
-    for chunk in reversed(chain.chunks):
+    for chunk in reversed(index.arriving(chain.chunks)):
         for worker, ready_ms in index.arrivals(chunk.hash).items():
             prefixes = by_worker.setdefault(worker, [])
             if len(prefixes) < _MAX_INFLIGHT_MATCHES:
@@ -292,22 +288,22 @@ def _match_running_prefills(chain: chains.Chain, index: PrefixIndex) -> dict[str
     return by_worker
 
 
-def page_prefixes(
-    request: GenerationRequest, parent: Prefix, chunking: Chunking, index: PrefixIndex
-) -> Iterator[Prefix]:
-    """Yield the prompt's prefixes that end at a page inside the chunk after `parent`, longest first.
+def page_prefixes(request: GenerationRequest, parent: Prefix, chunking: Chunking, index: PrefixIndex) -> list[Prefix]:
+    """Return the prompt's prefixes on any device that end at a page inside the chunk after `parent`, longest first.
 
-    With pages of 16 tokens, a parent of 256 and a prompt of 300, the lengths are 288 and 272.
+    With pages of 16 tokens, a parent of 256 and a prompt of 300, the possible lengths are 288 and 272.
     To save hashes, a length is skipped unless some prefix on some device has that length (`index.ends`).
     """
     start = parent.tokens
     # A prefix that ends inside a chunk is hashed as a tail, so workers report it only at multiples of `tail_tokens`.
-    # If the model has no tails, that is a whole chunk and nothing is yielded.
+    # If the model has no tails, that is a whole chunk and the result is empty.
     page_tokens = chunking.tail_tokens
     limit = min(request.max_cached_tokens, start + chunking.chunk_tokens - 1)
-    for end in reversed(range(start + page_tokens, limit + 1, page_tokens)):
-        if end in index.ends:
-            yield Prefix(end, chains.node_hash(parent.hash, request.tokens[start:end], chunking))
+    ends = [end for end in reversed(range(start + page_tokens, limit + 1, page_tokens)) if end in index.ends]
+    if not ends:
+        return []
+    hashes = chains.node_hashes(parent.hash, request.tokens[start:limit], [end - start for end in ends])
+    return [Prefix(end, page_hash) for end, page_hash in zip(ends, hashes, strict=True) if index.in_gpu(page_hash)]
 
 
 # --- RAM, SSD and S3 ---

@@ -12,10 +12,12 @@ Copies in RAM and on SSD are in `tier_index`, and the catalog tracks S3. Times a
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import groupby
 
 from cachetools import LRUCache
 
+from segue.continuation.chain import Node
 from segue.protocol.common import Tier
 from segue.protocol.worker_messages import Gone, Heartbeat
 from segue_router.routing.calibration import is_duration
@@ -53,6 +55,23 @@ class PrefixIndex:
     def in_gpu(self, prefix: str) -> Collection[str]:
         """Return the workers that have the prefix in device pages."""
         return self._gpu.get(prefix, ())
+
+    def group_by_workers(self, chunks: Sequence[Node]) -> Iterator[tuple[Collection[str], Sequence[Node]]]:
+        """Split chunks into runs with the same `in_gpu`, and yield those workers with each run.
+
+        A prompt of thousands of chunks has only a few runs, such as its system prompt, its history and its new turn.
+        """
+        start = 0
+        for workers, run in groupby([self._gpu.get(chunk.hash, ()) for chunk in chunks]):
+            end = start + len(list(run))
+            yield workers, chunks[start:end]
+            start = end
+
+    def arriving(self, chunks: Sequence[Node]) -> list[Node]:
+        """Return the chunks that some worker is prefilling."""
+        if not (self._assumed or self._inflight):
+            return []
+        return [chunk for chunk in chunks if chunk.hash in self._assumed or chunk.hash in self._inflight]
 
     def arrivals(self, prefix: str) -> Mapping[str, float]:
         """Return the workers that are prefilling the prefix, each with the time at which it should be ready."""

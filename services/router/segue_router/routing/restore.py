@@ -17,9 +17,9 @@ Tiers compare by their distance from the device: RAM < SSD < PEER < OBJECT.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from heapq import heappop, heappush, nsmallest
 
 from segue.protocol.catalog_facts import ChunkEntry, Replica
@@ -149,7 +149,11 @@ class OfferChains:
         self._match = match
         # The replicas of each layer group, by the `id` of a list of copies. Consecutive chunks share such a list.
         self._peers: dict[int, list[list[Replica]]] = {}
-        self._hash_of_worker = cache(partial(rendezvous_hash, match.request.request_id))
+
+    @cached_property
+    def _hash_of_worker(self) -> Callable[[str], int]:
+        """Built on first use, because most plans restore nothing."""
+        return cache(partial(rendezvous_hash, self._match.request.request_id))
 
     def build(self, worker: str, resident_tokens: int, cached_tokens: int) -> tuple[ChunkEntry, ...]:
         """Return the entries that extend a prefix of `resident_tokens` to `cached_tokens`."""
