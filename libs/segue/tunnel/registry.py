@@ -189,7 +189,8 @@ class Registry:
                         self.bindings.pop((route.tunnel_id, route.conn_id), None)
                 for _ in batch:
                     self._clean_route(*self._cleanups.popleft())
-                await asyncio.sleep(0)
+                if self._cleanups:
+                    await asyncio.sleep(0)
 
     def _clean_route(self, route: Route, closed: Closed) -> None:
         # `_run_cleanup` has removed the binding already, but `__aexit__` has not.

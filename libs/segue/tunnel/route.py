@@ -2,7 +2,7 @@
 
 A route has one consumer, the task that calls `receive`. Arriving payloads wait for it in the buffer `inbound`. Waking
 that task for every token run would be slow, so it can give `receive` an interceptor: a function that the tunnel's
-reader calls directly with each payload.
+reader calls directly with each payload. A consumer that never waits needs no task, and sets `on_payload` instead.
 
 All routes of a tunnel share one send queue. The two send methods differ in what they do if it is full:
 
@@ -65,7 +65,18 @@ class Permit:
 class Route:
     """One end of a route. It is returned by `Tunnel.open` or passed to the accept handler."""
 
-    __slots__ = ("_intercept", "_owner", "_waiter", "closed", "conn_id", "inbound", "on_closed", "outbound", "permit")
+    __slots__ = (
+        "_intercept",
+        "_owner",
+        "_waiter",
+        "closed",
+        "conn_id",
+        "inbound",
+        "on_closed",
+        "on_payload",
+        "outbound",
+        "permit",
+    )
 
     def __init__(
         self, conn_id: int, owner: RouteOwner, limits: ChannelLimits, merge: Merge, max_payload: int, permit: Permit
@@ -82,6 +93,8 @@ class Route:
         # Called exactly once by the registry's cleanup task. The code that gets the new route must set it before it
         # next awaits, because the route could otherwise end and be cleaned up first.
         self.on_closed: OnClosed | None = None
+        # Takes each payload in place of `receive`. It must be set as early as `on_closed`, and neither block nor raise.
+        self.on_payload: Callable[[Route, bytes], None] | None = None
 
     @property
     def tunnel_id(self) -> int:
@@ -144,9 +157,9 @@ class Route:
             self._owner.end_route(self, Closed(reason, detail))
 
     def deliver(self, payload: bytes, now: float) -> PutResult:
-        """Pass a received payload to the interceptor, or else buffer it. Called only by the tunnel's reader.
+        """Pass a received payload to the interceptor or to `on_payload`, or else buffer it. Called only by the reader.
 
-        An intercepted payload counts as STORED, since the reader only needs to know that it was not refused.
+        A consumed payload counts as STORED, since the reader only needs to know that it was not refused.
         """
         waiter = self._waiter
         if self._intercept is not None and waiter is not None and not waiter.done():
@@ -156,6 +169,9 @@ class Route:
             except Exception as error:
                 waiter.set_exception(error)
                 return _STORED
+        if self.on_payload is not None:
+            self.on_payload(self, payload)
+            return _STORED
         put = self.inbound.put(payload, now)
         self._wake()
         return put

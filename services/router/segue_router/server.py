@@ -142,7 +142,7 @@ class Router:
         # The gRPC API. `attach` serves the ingresses' tunnels, and `servicer` the RPCs of operators.
         self.ingress_routes = Registry()
         self.requests = ActiveRequests(feed, self.spans, self.metrics, self.models.weights_hash)
-        self.attach = AttachServer(self.ingress_routes, self.requests, spawn)
+        self.attach = AttachServer(self.ingress_routes, self.requests)
         self.servicer = RouterServicer(
             self.machine,
             feed,

@@ -7,6 +7,7 @@ it after the final delivery.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, cast
 
 from segue.protocol.common import StatusCode
@@ -22,13 +23,11 @@ from segue.tunnel import (
     Handlers,
     Registry,
     Route,
-    RouteClosedError,
     Side,
     Tunnel,
 )
 from segue.tunnel.grpc_carrier import serve_tunnel
 from segue_router.api.requests import ActiveRequests
-from segue_router.clock import Spawn
 
 log = get_logger(__name__)
 
@@ -57,11 +56,10 @@ class AttachServer:
         codec: Encodes the messages of all routes, and counts the invalid ones for the metrics.
     """
 
-    def __init__(self, registry: Registry, requests: ActiveRequests, spawn: Spawn) -> None:
+    def __init__(self, registry: Registry, requests: ActiveRequests) -> None:
         self.codec = AttachCodec()
         self._registry = registry
         self._requests = requests
-        self._spawn = spawn
         self._tunnels: dict[int, Tunnel] = {}
         self._draining = False
 
@@ -118,7 +116,8 @@ class AttachServer:
             return
 
         submission_id = self._requests.submit(message, _RouteSink(route, self.codec), route.tunnel_id)
-        self._spawn(self._read_route(route, submission_id), "route reader")
+        route.on_payload = partial(self._on_payload, submission_id)
+        route.on_closed = partial(self._on_route_closed, submission_id)
 
     def _refuse(self, route: Route, submission: Submission, reason: str) -> None:
         """Hand a request back, so that the ingress tries another router."""
@@ -126,19 +125,19 @@ class AttachServer:
         refusal = ErrorDelivery(request_id, StatusCode.UNAVAILABLE, f"request {request_id}: {reason}", refused=True)
         _RouteSink(route, self.codec).deliver(refusal)
 
-    async def _read_route(self, route: Route, submission_id: int) -> None:
-        """Cancel the request when the ingress sends a cancel message or the route closes."""
-        while True:
-            try:
-                message = self.codec.decode(await route.receive())
-            except (RouteClosedError, WireError) as error:
-                route.close(CloseReason.PROTOCOL, str(error))  # This does nothing if the route has closed already.
-                break
-            if isinstance(message, CancelRequest):
-                self._requests.cancel(submission_id)
-            else:
-                self.codec.counts["out-of-place"] += 1
+    def _on_payload(self, submission_id: int, route: Route, payload: bytes) -> None:
+        """Handle a message that follows a submission, which should be a cancellation."""
+        try:
+            message = self.codec.decode(payload)
+        except WireError as error:
+            route.close(CloseReason.PROTOCOL, str(error))
+            return
+        if isinstance(message, CancelRequest):
+            self._requests.cancel(submission_id)
+        else:
+            self.codec.counts["out-of-place"] += 1
 
+    def _on_route_closed(self, submission_id: int, route: Route, _closed: Closed) -> None:
         self._requests.cancel(submission_id)  # This does nothing if the request has finished.
         tunnel = self._tunnels.get(route.tunnel_id)
         if tunnel:

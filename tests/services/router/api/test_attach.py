@@ -45,6 +45,21 @@ async def test_a_cancel_reaches_the_worker_and_is_answered_once() -> None:
         assert harness.metric("requests_total", outcome="cancelled", task_step="none") == 1
 
 
+async def test_a_running_request_has_no_task_but_that_of_its_assignment() -> None:
+    async with running(MANUAL) as harness:
+        before = set(harness.service._background)
+        stream = await harness.ingress.submit()
+        job = await harness.worker.next()
+        job.accept()
+        job.delta(count=2)
+        await stream.until(tokens=2)
+        names = [task.get_name() for task in harness.service._background - before]
+        assert [name for name in names if name != "resolve model name"] == ["assignment"]
+        stream.cancel()
+        await stream.end()
+        job.result()
+
+
 async def test_closing_a_route_or_tunnel_cancels_its_requests() -> None:
     async with running(MANUAL) as harness:
         stream = await harness.ingress.submit()
