@@ -74,7 +74,7 @@ class TunnelConfig:
     command_bytes: int = 16 * _MIB
     window_frames: int = 16
     window_bytes: int = 32 * _MIB
-    ack_every: int = 8
+    ack_every: int = 12
     ping_interval_s: float = 8.0
     ping_jitter_s: float = 2.0
     close_timeout_s: float = 1.0
@@ -83,7 +83,7 @@ class TunnelConfig:
     health: HealthLimits = field(default_factory=HealthLimits)
 
     def __post_init__(self) -> None:
-        if self.ack_every > min(self.window_frames, self.window_bytes // self.max_frame_bytes):
+        if self.ack_every > self.window_frames:
             raise ValueError(f"the window could fill before ack_every {self.ack_every} frames are acknowledged")
         if self.command_bytes < self.max_frame_bytes:
             raise ValueError(f"command_bytes {self.command_bytes} cannot hold one frame of {self.max_frame_bytes}")

@@ -92,7 +92,7 @@ class Reader:
         self._entry = entry  # Has the tunnel's open routes by conn_id.
         self._writer = writer
         self._tunnel = tunnel
-        self.sequence = ReceiveSequence(config.ack_every)
+        self.sequence = ReceiveSequence(config.ack_every, config.window_bytes)
         self.tombstones = Tombstones(config.tombstones)
         self.on_first_frame: Callable[[], None] | None = None
 
@@ -121,7 +121,10 @@ class Reader:
                 end = self._on_data(frame, now)
                 if end is not None:
                     return end
-                if self.sequence.count_data_frame(now, has_routes=bool(self._entry.routes)):  # An ack is due.
+                is_ack_due = self.sequence.count_data_frame(
+                    len(data), now, has_routes=bool(self._entry.routes), sent_at=self._writer.sent_at
+                )
+                if is_ack_due:
                     self._writer.ack(self.sequence.take_ack)  # The writer task calls this when it sends it.
             elif frame.kind is _ACK:
                 self._writer.on_ack(decode_u64(frame.control_payload))

@@ -3,10 +3,10 @@
 Frames of every kind are numbered consecutively from 1. Only data frames occupy the window until they are
 acknowledged. Acknowledgements, pings and pongs bypass it, so two full windows cannot deadlock.
 
-The receiver acknowledges after every `ack_every` data frames, and has no timer. `TunnelConfig` therefore requires that
-a full window holds at least that many frames. Otherwise the sender would wait forever.
+The receiver acknowledges after `ack_every` data frames or half the window's bytes, and has no timer. `TunnelConfig`
+therefore requires that a full window holds at least that many frames. Otherwise the sender would wait forever.
 
-A receiver with open routes also acknowledges a frame if its last acknowledgement is `_ACK_AFTER_S` old. The sender's
+A receiver with open routes also acknowledges a frame if it has sent nothing for `_ACK_AFTER_S`. The sender's
 ping can be behind a whole window, which takes a busy receiver or a slow link seconds. Meanwhile these acknowledgements
 show the sender that its peer is alive. A link on which one frame takes 3 s still counts as silent; for a full frame,
 that is a link below 11 Mbit/s.
@@ -62,13 +62,15 @@ class SendWindow:
 class ReceiveSequence:
     """Checks that incoming frames are consecutive and decides when to acknowledge them."""
 
-    __slots__ = ("_ack_due_at", "ack_every", "last", "unacked")
+    __slots__ = ("_ack_bytes", "_ack_due_at", "_unacked_bytes", "ack_every", "last", "unacked")
 
-    def __init__(self, ack_every: int) -> None:
+    def __init__(self, ack_every: int, window_bytes: int) -> None:
         self.ack_every = ack_every
+        self._ack_bytes = window_bytes // 2
         self.last = 0  # The sequence number of the latest frame.
         # The number of data frames received since the last acknowledgement.
         self.unacked = 0
+        self._unacked_bytes = 0
         self._ack_due_at = -math.inf  # When the latest acknowledgement became due.
 
     def accept(self, seq: int) -> None:
@@ -78,11 +80,17 @@ class ReceiveSequence:
             raise CorruptFrameError(kind, f"sequence {seq} after {self.last}")
         self.last = seq
 
-    def count_data_frame(self, now: float, *, has_routes: bool) -> bool:
-        """Count one data frame that arrives at `now`, in seconds. Return True if an acknowledgement is due."""
+    def count_data_frame(self, size: int, now: float, *, has_routes: bool, sent_at: float) -> bool:
+        """Count a data frame of `size` bytes, and return whether an acknowledgement is due.
+
+        Args:
+            now: When the frame arrived, in seconds.
+            sent_at: When this end last began to write a frame.
+        """
         self.unacked += 1
-        is_overdue = has_routes and now - self._ack_due_at >= _ACK_AFTER_S
-        is_due = is_overdue or self.unacked >= self.ack_every
+        self._unacked_bytes += size
+        is_overdue = has_routes and now - max(self._ack_due_at, sent_at) >= _ACK_AFTER_S
+        is_due = is_overdue or self.unacked >= self.ack_every or self._unacked_bytes >= self._ack_bytes
         if is_due:
             self._ack_due_at = now
         return is_due
@@ -90,4 +98,5 @@ class ReceiveSequence:
     def take_ack(self) -> int:
         """Return the number to acknowledge, and reset the count of unacknowledged frames."""
         self.unacked = 0
+        self._unacked_bytes = 0
         return self.last

@@ -17,6 +17,7 @@ an earlier one of its route. A route's close is always sent after its queued dat
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
@@ -92,6 +93,7 @@ class WriterTask:
         self.window = SendWindow(config.window_frames, config.window_bytes)
         # The start time of the write in progress, or None.
         self.write_started: float | None = None
+        self.sent_at = -math.inf  # The start time of the latest write.
 
     @property
     def waiting_items(self) -> int:
@@ -160,7 +162,8 @@ class WriterTask:
     def on_ack(self, seq: int) -> None:
         """Process the peer's acknowledgement. Raises ProtocolError if it is invalid."""
         self.window.on_ack(seq)
-        self._wake()
+        if self._has_data():
+            self._wake()
 
     def ping(self, nonce: bytes) -> None:
         """Queue a ping ahead of any data."""
@@ -207,7 +210,8 @@ class WriterTask:
         data = encode(kind, seq, items, closes)
         if kind is _DATA:
             window.add_unacked(seq, len(data))
-        self.write_started = self._clock()
+        self.sent_at = self._clock()
+        self.write_started = self.sent_at
         await self._carrier.write(data)
         self.write_started = None
 
@@ -223,20 +227,26 @@ class WriterTask:
             take_seq = self._take_ack_seq
             self._take_ack_seq = None
             return FrameKind.ACK, [(CONTROL, encode_u64(take_seq()))], []
+        if not self._has_data():
+            return None
         # The final flush ignores the window, or a busy peer would miss the close and take the end for a crash.
         may_send_data = self.window.has_capacity() if self._ending is None else self._ending.flush
-        has_data = self._queue or self._blocked_routes or self._closes
-        if not (may_send_data and has_data):
+        if not may_send_data:
             return None
 
         items: list[Item] = []
         closes: list[Item] = []
         self._free_bytes = self._config.max_frame_bytes - FRAME_OVERHEAD
         self._free_items = self._config.max_items
-        self._move_closes_to(closes)  # Closes left over from a full frame go first, so that data cannot starve them.
+        if self._closes:  # Closes left over from a full frame go first, so that data cannot starve them.
+            self._move_closes_to(closes)
         self._move_payloads_to(items)
-        self._move_closes_to(closes)  # These closes were waiting for the payloads that have just been moved.
+        if self._closes:  # These were waiting for the payloads that have just been moved.
+            self._move_closes_to(closes)
         return _DATA, items, closes
+
+    def _has_data(self) -> bool:
+        return bool(self._queue or self._blocked_routes or self._closes)
 
     def _try_use_space(self, size: int, count: int = 1) -> bool:
         """Use the frame's space for `count` items of `size` bytes in all, or return False if they do not fit."""

@@ -70,7 +70,7 @@ async def test_a_slow_reader_stays_within_one_window_of_a_fast_writer() -> None:
 
 @virtual_time
 async def test_a_graceful_close_does_not_wait_for_a_busy_peer_to_acknowledge() -> None:
-    async with memory_tunnels(dataclasses.replace(CONFIG, window_frames=8)) as pair:
+    async with memory_tunnels(dataclasses.replace(CONFIG, window_frames=8, ack_every=8)) as pair:
         near, far = await pair.open()
         pair.dialing.tunnel.writer.ack = lambda take: None  # type: ignore[method-assign]
         for _ in range(20):

@@ -12,7 +12,7 @@ LIMITS = HealthLimits(ping_multiple=4, ping_floor_s=0.05, min_samples=3, good_to
 
 @given(st.lists(st.integers(0, 40), max_size=40))
 def test_only_the_next_number_is_accepted(numbers: list[int]) -> None:
-    sequence = ReceiveSequence(ack_every=4)
+    sequence = ReceiveSequence(ack_every=4, window_bytes=1_000)
     last = 0
     for number in numbers:
         if number == last + 1:
@@ -26,20 +26,37 @@ def test_only_the_next_number_is_accepted(numbers: list[int]) -> None:
 
 
 def test_acknowledgement_is_due_every_n_frames() -> None:
-    sequence = ReceiveSequence(ack_every=3)
+    sequence = ReceiveSequence(ack_every=3, window_bytes=1_000)
     due = []
     for number in range(1, 8):
         sequence.accept(number)
-        due.append(sequence.count_data_frame(now=number, has_routes=False))
+        due.append(sequence.count_data_frame(1, now=number, has_routes=False, sent_at=0))
         if due[-1]:
             assert sequence.take_ack() == number
     assert due == [False, False, True, False, False, True, False]
 
 
 def test_a_receiver_with_routes_acknowledges_twice_a_second() -> None:
-    sequence = ReceiveSequence(ack_every=100)
-    due_at = [tenths for tenths in range(12) if sequence.count_data_frame(now=tenths / 10, has_routes=True)]
-    assert due_at == [0, 5, 10]
+    sequence = ReceiveSequence(ack_every=100, window_bytes=1_000)
+    due = [sequence.count_data_frame(1, now=tenths / 10, has_routes=True, sent_at=-1) for tenths in range(12)]
+    assert [tenths for tenths, is_due in enumerate(due) if is_due] == [0, 5, 10]
+
+
+def test_a_receiver_that_has_just_sent_a_frame_need_not_show_that_it_is_alive() -> None:
+    sequence = ReceiveSequence(ack_every=100, window_bytes=1_000)
+    due = [sequence.count_data_frame(1, now=now, has_routes=True, sent_at=10.0) for now in (10.1, 10.4, 10.5)]
+    assert due == [False, False, True]
+
+
+def test_large_frames_are_acknowledged_at_half_the_window() -> None:
+    sequence = ReceiveSequence(ack_every=100, window_bytes=1_000)
+    for _ in range(2):
+        assert [sequence.count_data_frame(200, 0, has_routes=False, sent_at=0) for _ in range(3)] == [
+            False,
+            False,
+            True,
+        ]
+        sequence.take_ack()
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 100)), max_size=60))

@@ -310,6 +310,18 @@ class TestSending:
                 assert await near.receive() == b"last" and near.closed is not None
 
     @virtual_time
+    async def test_a_stream_needs_one_acknowledgement_for_twelve_frames(self) -> None:
+        async with memory_tunnels(NO_PINGS) as pair:
+            near, far = await pair.open()
+            await settle()
+            written = len(pair.dialing_carrier.written)
+            for _ in range(120):
+                far.post(b"token")
+                assert await near.receive() == b"token"
+                await asyncio.sleep(0.01)
+            assert len(pair.dialing_carrier.written) - written == 10
+
+    @virtual_time
     async def test_a_full_command_channel_refuses_and_degrades(self) -> None:
         config = dataclasses.replace(NO_PINGS, command_items=4)
         async with memory_tunnels(config) as pair:
