@@ -192,17 +192,13 @@ def _fill(message: Message, source: object, cls: type, path: str) -> None:
     if type(source) is not cls:
         raise LocalOnlyError(path, source)
     message.SetInParent()  # Selects the oneof case even if the message has no fields.
-    unset = _UNSET[cls]
-    for name, (conversion, item_type) in _FIELDS[cls].items():
+    for name, conversion, item_type, skipped in _FIELDS_TO_FILL[cls]:
         value = getattr(source, name)
-        # Skip a field that has its unset value. The test is for identity, because `False == 0` would let a value of
-        # the wrong type pass. Enums are never skipped, because the unset value of a `StatusCode` is INTERNAL, which is
-        # not zero and must be written.
-        if value is unset[name] and conversion != "enum":
+        if value is skipped:  # The test is for identity, because `False == 0` would let a value of the wrong type pass.
             continue
         try:
             if conversion in ("scalar", "enum"):
-                if type(value) not in _ACCEPTED_TYPES.get(item_type, (item_type,)):
+                if type(value) is not item_type and type(value) not in _ACCEPTED_TYPES.get(item_type, ()):
                     raise LocalOnlyError(f"{path}.{name}", value)
                 if value:  # Zero values are already the protobuf default.
                     setattr(message, name, value)
@@ -287,6 +283,15 @@ def _unset_values(cls: type) -> dict[str, Any]:
 _FIELDS = {cls: _describe_fields(cls) for cls in PROTOS}
 # The value that an unset protobuf field decodes to, by dataclass and field name.
 _UNSET = {cls: _unset_values(cls) for cls in PROTOS}
+# The name, conversion and item type of each field, and the value with which it need not be written, by dataclass. An
+# enum has no such value, because the unset value of a `StatusCode` is INTERNAL, which is not zero.
+_FIELDS_TO_FILL = {
+    cls: [
+        (name, conversion, item_type, object() if conversion == "enum" else _UNSET[cls][name])
+        for name, (conversion, item_type) in _FIELDS[cls].items()
+    ]
+    for cls in PROTOS
+}
 # The dataclasses without nested or repeated fields.
 _FLAT_CLASSES = {
     cls for cls in PROTOS if all(conversion in ("scalar", "enum") for conversion, _ in _FIELDS[cls].values())

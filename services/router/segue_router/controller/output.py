@@ -65,7 +65,7 @@ class Output:
 
     def relay(self, attempt: int, run: Tokens, now_ms: float) -> bool:
         """Append a run from the route of `attempt`. If this returns True, the caller must forward the run at once."""
-        if self.fence.stops(RouterFence.STALE_ATTEMPT, attempt != self.bound_attempt, run):
+        if attempt != self.bound_attempt and self.fence.stops(RouterFence.STALE_ATTEMPT, True, run):
             return False
         if self.reject_unless_next(run, event=run):
             return False
@@ -87,11 +87,16 @@ class Output:
         """
         count = len(new.tokens)
         overlap = self.next_index - new.index  # Positive if the client has some of them, and negative after a gap.
+        is_malformed = count == 0 or len(new.logprobs) not in (0, count)
+        is_over_budget = count > self.remaining_tokens
+        if not (is_malformed or overlap or is_over_budget):
+            return False
+
         stops = self.fence.stops  # It returns its condition, and counts the event if that is True.
         return (
-            stops(RouterFence.MALFORMED_DELTA, count == 0 or len(new.logprobs) not in (0, count), event)
+            stops(RouterFence.MALFORMED_DELTA, is_malformed, event)
             or stops(RouterFence.DUPLICATE_DELTA, overlap >= count > 0, event)
             or stops(RouterFence.OVERLAPPING_DELTA, 0 < overlap < count, event)
             or stops(RouterFence.DELTA_GAP, overlap < 0, event)
-            or stops(RouterFence.OVER_BUDGET, count > self.remaining_tokens, event)
+            or stops(RouterFence.OVER_BUDGET, is_over_budget, event)
         )

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from types import NoneType
 
-from segue.contracts.v1 import common_pb2, decisions_pb2
+from segue.contracts.v1 import decisions_pb2
 from segue.protocol.router_messages import CancelledDelivery, CompletedDelivery, ErrorDelivery
-from segue.protocol.wire.convert import to_proto
+from segue.protocol.wire.convert import fill_proto
 from segue_router.controller.effects import AttemptRecord, Decision, Failover, Outcome
 
 _MAX_DETAIL_CHARS = 500
@@ -66,9 +66,7 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2
         record.worker = chosen.worker
 
     for option in decision.ranked:
-        message = to_proto(option.candidate)
-        assert isinstance(message, common_pb2.Candidate)
-        record.ranked.append(message)
+        fill_proto(record.ranked.add(), option.candidate)
     for pruned in decision.pruned:  # The counts of rejected workers and candidates, by reason.
         record.pruned.add(reason=pruned.reason, count=pruned.count)
     for attempt in decision.attempts:
@@ -79,23 +77,18 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2
 
 
 def _add_failover(record: decisions_pb2.DecisionRecord, failover: Failover) -> None:
-    usage = to_proto(failover.usage)
-    assert isinstance(usage, common_pb2.Usage)
-    record.failovers.add(
+    message = record.failovers.add(
         from_worker=failover.from_worker,
         reason=_OUTCOMES[failover.reason] if failover.reason else None,
         resumed_at=failover.resumed_at,
         to_worker=failover.to_worker,
         pause_ms=failover.pause_ms,
-        usage=usage,
     )
+    fill_proto(message.usage, failover.usage)
 
 
 def _add_attempt(record: decisions_pb2.DecisionRecord, attempt: AttemptRecord) -> None:
-    usage = to_proto(attempt.usage)
-    timings = to_proto(attempt.timings)
-    assert isinstance(usage, common_pb2.Usage) and isinstance(timings, common_pb2.Timings)
-    record.attempts.add(
+    message = record.attempts.add(
         attempt=attempt.attempt,
         choice=attempt.choice,
         outcome=_OUTCOMES[attempt.outcome],
@@ -103,6 +96,6 @@ def _add_attempt(record: decisions_pb2.DecisionRecord, attempt: AttemptRecord) -
         detail=attempt.detail[:_MAX_DETAIL_CHARS],
         predicted_ttft_ms=attempt.predicted_ttft_ms,
         measured_ttft_ms=attempt.measured_ttft_ms,
-        usage=usage,
-        timings=timings,
     )
+    fill_proto(message.usage, attempt.usage)
+    fill_proto(message.timings, attempt.timings)
