@@ -39,6 +39,7 @@ SHUFFLE_ADDRESSES = ("grpc.service_config", '{"loadBalancingConfig": [{"pick_fir
 """An option for the channels that `connect` opens. Without it, each would choose the same address of a DNS name."""
 
 _PROBE_INTERVAL_S = 2.0
+_CANDIDATE_INTERVAL_S = 0.1
 
 log = get_logger(__name__)
 
@@ -122,15 +123,29 @@ class FailoverChannel(SwitchingChannel):
                     break
             self._failing_since = None
 
-    async def _stay_or_search(self) -> bool:
-        """Probe the current server, and then each address. Use the first that works, and return whether one does."""
-        current = self._current
-        if await self._works(current.channel):
+    async def _stay_or_search(self, min_candidates: int = 1) -> bool:
+        """Probe the current server, and then each address. Use the first that works, and return whether one does.
+
+        The candidates overlap, as one may be silent. Addresses are repeated until there are `min_candidates`.
+        """
+        suspect = self._current
+        if await self._works(suspect.channel):
             return True
-        for address in self._search_order():
-            if await self._try_address(address, leaving=current):
-                return True
-        return False
+
+        async def try_later(position: int, address: str) -> bool:
+            await asyncio.sleep(position * _CANDIDATE_INTERVAL_S)
+            return await self._try_address(address, leaving=suspect)
+
+        count = max(min_candidates, len(self._addresses))
+        addresses = itertools.islice(itertools.cycle(self._search_order()), count)
+        async with asyncio.TaskGroup() as tasks:
+            candidates = [tasks.create_task(try_later(*candidate)) for candidate in enumerate(addresses)]
+            async for candidate in asyncio.as_completed(candidates):
+                if candidate.result():
+                    break
+            for candidate in candidates:
+                candidate.cancel()
+        return self._current is not suspect
 
     def _search_order(self) -> list[str]:
         """Return all addresses, the current one last."""

@@ -18,7 +18,6 @@ client streams are left to their callers, which open them again.
 from __future__ import annotations
 
 import asyncio
-import itertools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from functools import partial
@@ -36,7 +35,6 @@ _CHECK_AFTER_S = 1.0
 # A Kubernetes Service still sends new connections to a pod that has just died. With one of two pods left, ten
 # connections all miss it in one case of a thousand.
 _MIN_CANDIDATES = 10
-_CANDIDATE_INTERVAL_S = 0.1
 # A stopping gRPC server cancels the calls that it has received, but not yet begun.
 _UNANSWERED_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
@@ -73,25 +71,8 @@ class RepeatingChannel(FailoverChannel):
         return self._check
 
     async def _check_server(self) -> None:
-        """Move to a working server unless the current one works. The candidates overlap, as one may be silent."""
-        suspect = self._current
-        if await self._works(suspect.channel):
-            return
-
-        async def try_later(position: int, address: str) -> bool:
-            await asyncio.sleep(position * _CANDIDATE_INTERVAL_S)
-            return await self._try_address(address, leaving=suspect)
-
-        count = max(_MIN_CANDIDATES, len(self._addresses))
-        addresses = itertools.islice(itertools.cycle(self._search_order()), count)
-        async with asyncio.TaskGroup() as tasks:
-            candidates = [tasks.create_task(try_later(*candidate)) for candidate in enumerate(addresses)]
-            async for candidate in asyncio.as_completed(candidates):
-                if candidate.result():
-                    break
-            for candidate in candidates:
-                candidate.cancel()
-        self._is_outage = self._current is suspect
+        """Move to a working server unless the current one works."""
+        self._is_outage = not await self._stay_or_search(_MIN_CANDIDATES)
 
     async def _works(self, channel: grpc.aio.Channel) -> bool:
         works = await super()._works(channel)

@@ -34,7 +34,7 @@ def only_failed_calls_cause_moves(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failover, "_PROBE_INTERVAL_S", 3_600)
     monkeypatch.setattr(channels, "_CATALOG_PROBE_TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr(repeating_channel, "_CHECK_AFTER_S", 3_600)
-    monkeypatch.setattr(repeating_channel, "_CANDIDATE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(failover, "_CANDIDATE_INTERVAL_S", 0.01)
 
 
 async def stop(replica: Replica) -> None:
