@@ -7,7 +7,7 @@
    from forging the template's tokens, and `broken_arguments` recovers the arguments of retracted calls.
 3. `fallbacks` rewrites the messages that the template cannot render. `probes` has found those by trying the template.
    `thinking_variables` and `tool_schemas` adapt the variables and the tools to it.
-4. `jinja` renders the result.
+4. `jinja` renders the result, with code from `jinja_compiler`.
 
 `images` carries images through all of these steps, and `validity` refuses a text that is no chat template.
 """

@@ -23,13 +23,13 @@ from jinja2.utils import Namespace
 
 from segue_ingress.errors import abbreviate, bad_request
 from segue_ingress.templates.control_tokens import MARK, MarkedText, restore_marks
+from segue_ingress.templates.jinja_compiler import DICT_ATTRIBUTES, TemplateCompiler
 
 _MAX_CHARACTERS = 10 << 20
 _ENCODER = json.JSONEncoder(ensure_ascii=False)  # `json.dumps` would build one for each value.
 
 # `_Sandbox` returns these types and attributes without Jinja's checks.
 _DATA_TYPES = frozenset({bool, int, str, MarkedText, list, dict})
-_DICT_ATTRIBUTES = frozenset(dir(dict))
 _TEXT_METHODS = frozenset({"endswith", "lstrip", "replace", "rstrip", "split", "startswith", "strip"})
 _SAFE_ATTRIBUTES: dict[type, frozenset[str]] = {
     dict: frozenset({"get", "items", "keys", "values"}),
@@ -109,7 +109,8 @@ class JinjaTemplate:
 
         try:
             # transformers always defines `documents`. Unlike the server's variables, a client may replace it.
-            return _join_bounded(self._template.generate({"documents": None, **variables, **server_variables}))
+            context = self._template.new_context({"documents": None, **variables, **server_variables})
+            return _join_bounded(self._template.root_render_func(context))
         except Exception as error:  # A template can raise anything when it meets data of an unexpected shape.
             # The message may quote escaped text, whose lone surrogates a response cannot carry.
             reason = abbreviate(str(error), 1_000).replace(MARK, "").encode(errors="replace").decode()
@@ -201,9 +202,11 @@ class _Sandbox(ImmutableSandboxedEnvironment):
     when they are looked up. It has done so on every path since version 3.1.6.
     """
 
+    code_generator_class = TemplateCompiler
+
     def getattr(self, obj: Any, attribute: str) -> Any:
         kind = type(obj)
-        if kind is dict and attribute not in _DICT_ATTRIBUTES:
+        if kind is dict and attribute not in DICT_ATTRIBUTES:
             # In Jinja, `message.role` also reads a dictionary's key.
             return obj[attribute] if attribute in obj else jinja2.Undefined(None, obj, attribute)
         if attribute in _SAFE_ATTRIBUTES.get(kind, ()):

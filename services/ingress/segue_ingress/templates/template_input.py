@@ -52,11 +52,11 @@ class TemplateInput:
 
     def message(self, message: Message) -> TemplateData:
         """Convert a message. Unset fields are left out, because templates test for their presence."""
-        data: TemplateData = {"role": message.role, "content": self.value(message.content)}
+        data: TemplateData = {"role": message.role, "content": self._text(message.content)}
         if message.name:
             data["name"] = self._name(message.name)
         if message.reasoning:
-            data |= dict.fromkeys(REASONING_KEYS, self.value(message.reasoning))
+            data |= dict.fromkeys(REASONING_KEYS, self._text(message.reasoning))
         if message.tool_calls:
             data["tool_calls"] = [self._call(call) for call in message.tool_calls]
         if message.role == "tool":
@@ -71,15 +71,18 @@ class TemplateInput:
     def value(self, value: Any, depth: int = 0) -> Any:
         """Copy a JSON value with its strings and keys escaped."""
         if isinstance(value, str):
-            escaped = self._control_tokens.escape(value)
-            self._count(1 + depth + len(escaped) - len(value))  # The value, its indentation and its marks.
-            return escaped
+            return self._text(value, depth)
         self._count(1 + depth)
-        if isinstance(value, dict | Mapping):
+        if isinstance(value, (dict, Mapping)):
             return {self._name(key): self.value(item, depth + 1) for key, item in value.items()}
-        if isinstance(value, list | tuple):
+        if isinstance(value, (list, tuple)):
             return [self.value(item, depth + 1) for item in value]
         return value
+
+    def _text(self, text: str, depth: int = 0) -> str:
+        escaped = self._control_tokens.escape(text)
+        self._count(1 + depth + len(escaped) - len(text))  # The value, its indentation and its marks.
+        return escaped
 
     def _call(self, call: ToolCall) -> TemplateData:
         function = {"name": self._name(call.name), "arguments": self.value(self._arguments(call.arguments))}
@@ -87,7 +90,7 @@ class TemplateInput:
 
     def _arguments(self, given: str) -> Any:
         """Return a call's arguments in a form that the template takes, without escaping them."""
-        self._count(sum(map(given.count, ",[{")))  # This bounds the number of values before they are parsed.
+        self._count(given.count(",") + given.count("[") + given.count("{"))  # This bounds the values before parsing.
         text = given.strip() or "{}"
         if is_retracted(text):
             self._count_closing_brackets(text)
