@@ -32,6 +32,7 @@ from segue_ingress.inference.request import reasoning_variables
 
 # Claude Code starts its system prompt with this line. Its value varies, which would defeat the prefix cache.
 _BILLING_HEADER = "x-anthropic-billing-header:"
+_ENCODER = json.JSONEncoder(ensure_ascii=False)  # `json.dumps` would build one for each call.
 
 
 def to_conversation(body: PromptBody) -> Conversation:
@@ -89,38 +90,40 @@ def _system_turn(content: str | Sequence[SystemBlock]) -> Iterator[Message]:
 
 def _user_turn(blocks: Sequence[UserBlock]) -> Iterator[Message]:
     """Yield the tool results first, because templates expect them directly after their calls."""
-    results = [block for block in blocks if isinstance(block, ToolResultBlock)]
-    for result in results:
-        yield Message.of("tool", result.parts, tool_call_id=result.tool_use_id)
-    parts = join_blocks(block for block in blocks if not isinstance(block, ToolResultBlock))
-    if parts or not results:
+    others = []
+    for block in blocks:
+        if isinstance(block, ToolResultBlock):
+            yield Message.of("tool", block.parts, tool_call_id=block.tool_use_id)
+        else:
+            others.append(block)
+    has_results = len(others) < len(blocks)
+    parts = join_blocks(others) if others else []
+    if parts or not has_results:
         yield Message.of("user", parts)
 
 
 def _assistant_turn(blocks: Sequence[AssistantBlock]) -> Message:
-    """Join the blocks without separators, which gives back the text that the model generated."""
-    return Message(
-        "assistant",
-        "".join(map(_assistant_text, blocks)),
-        tool_calls=tuple(
-            ToolCall(block.id, block.name, json.dumps(block.input, ensure_ascii=False))
-            for block in blocks
-            if isinstance(block, ToolUseBlock)
-        ),
-        reasoning="".join(block.reasoning for block in blocks if isinstance(block, ThinkingBlock)) or None,
-    )
+    """Join the blocks without separators, which gives back the text that the model generated.
 
-
-def _assistant_text(block: AssistantBlock) -> str:
-    """Media becomes a note. Other omitted blocks, such as the uses of hosted tools, leave no trace."""
-    match block:
-        case CompactionBlock() | MediaPart() if block.text:
-            return f"{block.text}\n\n"
-    return block.text if isinstance(block, TextBlock) else ""
+    Media becomes a note. Other omitted blocks, such as the uses of hosted tools, leave no trace.
+    """
+    texts = []
+    calls = []
+    reasoning = []
+    for block in blocks:
+        if isinstance(block, TextBlock):
+            texts.append(block.text)
+        elif isinstance(block, ToolUseBlock):
+            calls.append(ToolCall(block.id, block.name, _ENCODER.encode(block.input)))
+        elif isinstance(block, ThinkingBlock):
+            reasoning.append(block.reasoning)
+        elif isinstance(block, CompactionBlock | MediaPart) and block.text:
+            texts.append(f"{block.text}\n\n")
+    return Message("assistant", "".join(texts), tuple(calls), reasoning="".join(reasoning) or None)
 
 
 def _tool(tool: CustomTool) -> Tool:
-    examples = (f"Example input: {json.dumps(example, ensure_ascii=False)}" for example in tool.input_examples)
+    examples = (f"Example input: {_ENCODER.encode(example)}" for example in tool.input_examples)
     return Tool(tool.name, paragraphs([tool.description, *examples]) or None, tool.input_schema, tool.strict)
 
 

@@ -66,12 +66,14 @@ class Body(BaseModel):
         """Drop the blank values that mean an omitted field, and let 40.0 pass as an integer, as JSON Schema does."""
         if not isinstance(data, dict):
             return data
-        normalized = {}
+        normalized = data.copy()
         for key, value in data.items():
-            if value in _BLANKS and cls._is_omitted(key, value):
+            if value and type(value) is str:  # Most values of a long history are.
                 continue
-            # Clients get such numbers from sliders, or from arithmetic such as `context / 2`.
-            normalized[key] = int(value) if isinstance(value, float) and value.is_integer() else value
+            if value in _BLANKS and cls._is_omitted(key, value):
+                del normalized[key]
+            elif isinstance(value, float) and value.is_integer():
+                normalized[key] = int(value)  # Clients get it from a slider, or from arithmetic such as `context / 2`.
         return normalized
 
     @classmethod

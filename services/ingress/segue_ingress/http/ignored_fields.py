@@ -8,7 +8,6 @@ tools and media. A path has no indexes, so the same field in many messages is na
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 from urllib.parse import quote
@@ -38,7 +37,8 @@ def collect_ignored(body: Body) -> IgnoredFields:
 
     This also sets the `path` of each `ImagePart`, under which the image is named if it is left out later.
     """
-    ignored = list(_walk(body, prefix=""))
+    ignored: list[tuple[str, Omitted | None]] = []
+    _walk(body, "", ignored)
     paths = dict.fromkeys(path for path, item in ignored if not isinstance(item, ImagePart))
     names = []
     for path in islice(paths, _MAX_IGNORED_FIELDS):
@@ -54,28 +54,33 @@ def collect_ignored(body: Body) -> IgnoredFields:
     )
 
 
-def _walk(body: Body, prefix: str) -> Iterator[tuple[str, Omitted | None]]:
-    """Yield the path of everything that is ignored, with its placeholder if it is an omitted item of a list.
+def _walk(body: Body, prefix: str, ignored: list[tuple[str, Omitted | None]]) -> None:
+    """Append the path of everything that is ignored, with its placeholder if it is an omitted item of a list.
 
     The placeholder is None for a field. Each `ImagePart` gets its `path` here.
     """
-    for key in body.model_extra or ():
-        yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], None
-    for name, value in vars(body).items():
-        # Most values are empty or strings, and checking for a pydantic class is slow.
+    if body.__pydantic_extra__:
+        ignored += [(prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], None) for key in body.__pydantic_extra__]
+    for name, value in body.__dict__.items():
+        # Most values are empty or strings. Checking for a pydantic class is slow, so it comes last.
         if not value or type(value) is str:
             continue
-        if isinstance(value, Body):
-            yield from _walk(value, f"{prefix}{name}.")
+        if isinstance(value, list):
+            if not isinstance(value[0], int):  # Token ids can be many.
+                _walk_list(value, f"{prefix}{name}[].", ignored)
         elif isinstance(value, Omitted):
-            yield prefix + name, None
-        elif isinstance(value, list) and not isinstance(value[0], int):  # Token ids can be many.
-            for item in value:
-                if isinstance(item, Body):
-                    yield from _walk(item, f"{prefix}{name}[].")
-                elif isinstance(item, Omitted):
-                    path = f"{prefix}{name}[].{item.type}"
-                    if isinstance(item, ImagePart):
-                        item.path = path
-                        yield from ((f"{prefix}{name}[].{option}", None) for option in item.options)
-                    yield path, item
+            ignored.append((prefix + name, None))
+        elif isinstance(value, Body):
+            _walk(value, f"{prefix}{name}.", ignored)
+
+
+def _walk_list(items: list[object], prefix: str, ignored: list[tuple[str, Omitted | None]]) -> None:
+    for item in items:
+        if isinstance(item, Body):
+            _walk(item, prefix, ignored)
+        elif isinstance(item, Omitted):
+            path = prefix + item.type
+            if isinstance(item, ImagePart):
+                item.path = path
+                ignored += [(prefix + option, None) for option in item.options]
+            ignored.append((path, item))

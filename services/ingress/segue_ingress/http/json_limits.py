@@ -23,6 +23,7 @@ _MAX_DIGITS = 100
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"0" * 9)
 _BYTES_PER_NODE = 256
 _LONG_STRING_BYTES = 8 << 10
+_BACKSLASH = ord("\\")
 _OBJECT_START = re.compile(rb"(?:\xef\xbb\xbf)?\s*+\{")
 _WIDE_ESCAPE = re.compile(rb"\\u(?!00)")  # Some encoders write the "+" of base64 as an escape.
 # A character beyond U+FFFF, such as an emoji, is escaped as two surrogates, or begins with one of these bytes in UTF-8.
@@ -76,10 +77,10 @@ def measure_json(raw: bytes) -> JsonSize:
     _check_count(len(scanned), MAX_SCANNED_BYTES, "bytes apart from images")
     # Without these two escapes, every quote opens or closes a string.
     unescaped = scanned.replace(b"\\\\", b"__").replace(b'\\"', b"__")
-    strings = unescaped.count(b'"') // 2
+    pieces = unescaped.split(b'"', 2 * MAX_NODES + 1)  # The pieces at odd indexes are the contents of strings.
+    strings = (len(pieces) - 1 + pieces[-1].count(b'"')) // 2  # The last piece has quotes only beyond the limit.
     _check_count(strings, MAX_NODES, "keys and strings")
 
-    pieces = unescaped.split(b'"')  # The pieces at odd indexes are the contents of strings.
     structure = b"".join(pieces[::2])
     nodes = strings + structure.count(b"[") + structure.count(b"{")
     _check_count(nodes, MAX_NODES, "strings, arrays and objects")
@@ -93,7 +94,8 @@ def measure_json(raw: bytes) -> JsonSize:
     width = _width(unescaped)
     parsed_text = text
     if width > 1:  # `text` has counted one byte of each character.
-        parsed_text += sum(len(string) * (_width(string) - 1) for string in pieces[1::2])
+        maybe_wide = (string for string in pieces[1::2] if _BACKSLASH in string or not string.isascii())
+        parsed_text += sum(len(string) * (_width(string) - 1) for string in maybe_wide)
     return JsonSize(
         text=text,
         width=width,
@@ -146,7 +148,7 @@ def _is_whole_string(raw: bytes, start: int, end: int) -> bool:
 
 def _width(text: bytes) -> int:
     """Return the most bytes per character that Python needs for this text. One emoji widens a whole string to four."""
-    has_wide_escape = text.find(b"\\") >= 0 and _WIDE_ESCAPE.search(text)  # `find` is the faster test.
+    has_wide_escape = _BACKSLASH in text and _WIDE_ESCAPE.search(text)  # The first test is the faster one.
     if text.isascii() and not has_wide_escape:
         return 1
     if any(start in text for start in _FOUR_BYTE_STARTS) or _SURROGATE_ESCAPE.search(text):

@@ -101,7 +101,7 @@ def _custom_call_as_function(call: dict[str, Any]) -> dict[str, Any]:
 
 def _normalize_or_omit_call(value: object) -> object:
     """Omit a call that is not to a function. A call that has a `function` counts as one, whatever its `type`."""
-    if not isinstance(value, dict):
+    if not isinstance(value, dict) or value.get("type") == "function":
         return value
     call = _custom_call_as_function(value)
     kind = declared_type(call)
@@ -133,6 +133,8 @@ class ChatMessage(Body):
     @classmethod
     def _read_content(cls, value: object, info: ValidationInfo) -> object:
         """Convert the parts of other types. Only the images of users and tools can be shown."""
+        if isinstance(value, str):
+            return value
         role = info.data.get("role")
         if role in ("tool", "function"):
             return read_result(value, _PART_TYPES)
@@ -157,15 +159,19 @@ class ChatMessage(Body):
         if not any(content):  # The message has no text and no image.
             content = [self.refusal or (MEDIA_NOTE if self.audio else "")]
 
-        calls = [(call.id, call.function) for call in without_omitted(self.tool_calls or ())]
-        if self.function_call and not calls:
-            calls = [(self.function_call.name, self.function_call)]  # The legacy API pairs results by name.
+        calls = [
+            ToolCall(call.id, call.function.name, call.function.arguments)
+            for call in self.tool_calls or ()
+            if not isinstance(call, Omitted)
+        ]
+        if self.function_call and not calls:  # The legacy API pairs results by name.
+            calls = [ToolCall(self.function_call.name, self.function_call.name, self.function_call.arguments)]
 
         reasoning = self.reasoning or self.reasoning_content or thinking
         return Message.of(
             _ROLES[self.role],
             content,
-            tool_calls=tuple(ToolCall(call_id, call.name, call.arguments) for call_id, call in calls),
+            tool_calls=tuple(calls),
             tool_call_id=self.name if self.role == "function" else self.tool_call_id,
             reasoning=reasoning or None,
             name=self.name,

@@ -75,7 +75,8 @@ class _Item(Body):
 
     def _json_with(self, *names: str) -> dict[str, Any]:
         """Return the item's type, id and status and the named fields, leaving out those that are None."""
-        return self.model_dump(mode="json", include={"type", "id", "status", *names}, exclude_none=True, by_alias=True)
+        wanted = ("type", "id", "status", *names)  # All are strings, for which `model_dump` would be slow.
+        return {name: value for name, value in self.__dict__.items() if value is not None and name in wanted}
 
 
 class MessageItem(_Item):

@@ -25,8 +25,9 @@ import json
 import re
 import secrets
 from dataclasses import dataclass
+from typing import Any
 
-from pydantic_core import to_json
+from pydantic_core import from_json, to_json
 
 from segue.continuation import tenancy
 from segue.contracts.v1.background_pb2 import BackgroundJob
@@ -185,7 +186,7 @@ class TenantRecords:
             self.memory.add(2 * len(head), overdraw=True)  # gRPC keeps a copy.
             parsed_head_bytes = await offload(lambda: measure_json(head).kept(), inline=self.is_small)
             self.memory.add(parsed_head_bytes, overdraw=True)
-        response: Json = await offload(lambda: json.loads(head), inline=self.is_small)
+        response: Json = await offload(lambda: _parse_line(head), inline=self.is_small)
         return response
 
     async def load_job(self, response_id: str) -> BackgroundJob:
@@ -259,10 +260,8 @@ def parsed_bytes(body: bytes) -> int:
 
 def _decode(body: bytes, job: bytes) -> Record:
     head, conversation, packed_ids = body.split(b"\n", 2)
-    # The parser for request bodies limits the nesting depth, and a schema at that limit is one level deeper here.
-    # Records are therefore parsed with `json.loads`.
-    response = json.loads(head)
-    fields = json.loads(conversation)
+    response = _parse_line(head)
+    fields = _parse_line(conversation)
     turn_fields = fields["turn"]
     turn = None
     if turn_fields:
@@ -273,6 +272,14 @@ def _decode(body: bytes, job: bytes) -> Record:
             answer_tokens=turn_fields["answer"],
         )
     return Record(response, fields["input"], turn, BackgroundJob.FromString(job) if job else None)
+
+
+def _parse_line(line: bytes) -> Any:
+    try:
+        return from_json(line, cache_strings=False)
+    except ValueError:
+        # The fast parser limits the nesting depth, and a request's schema at that limit is one level deeper here.
+        return json.loads(line)
 
 
 def _without_logprobs(item: Json) -> Json:

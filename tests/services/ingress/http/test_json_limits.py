@@ -60,3 +60,9 @@ def test_skipping_never_changes_the_measurement(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(json_limits, "_LONG_STRING_BYTES", 3)
     assert sum(json_limits._empty_long_strings(raw) != raw for raw in bodies) > 100
     assert list(map(measure_json, bodies)) == expected
+
+
+@pytest.mark.parametrize("strings", [MAX_NODES + 1, 2 * MAX_NODES])
+def test_too_many_strings_are_refused_with_their_number(strings: int) -> None:
+    with pytest.raises(ApiError, match=f"has {strings} JSON keys and strings"):
+        measure_json(json.dumps({"a": [""] * (strings - 1)}).encode())
