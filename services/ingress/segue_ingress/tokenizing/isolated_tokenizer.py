@@ -31,13 +31,14 @@ from asyncio.subprocess import DEVNULL, Process
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from segue.silence import SilenceTimer, silence_timeout
-from segue.supervision import shield, spawn
+from segue.supervision import spawn
 from segue_ingress.child_process import start_module
-from segue_ingress.limits import CURRENT_TENANT, PIPELINED_STEPS, offload
+from segue_ingress.limits import CURRENT_TENANT, PIPELINED_STEPS
 from segue_ingress.sharing import FairSemaphore
 from segue_ingress.templates.model_files import BundleError
 from segue_ingress.tokenizing import tokenizer_process
@@ -55,7 +56,6 @@ A slow process reaches that limit first, as long as it gets more than a sixth of
 _PIPELINED_SMALL_STEPS = 16
 _PIPELINED_LARGE_STEPS = PIPELINED_STEPS
 _STEP_PROCESS_BYTES = 16 << 20  # An estimate of the memory that it does not share with the fork server.
-_INLINE_REPLY_BYTES = 1 << 16  # A larger reply is unpickled on a thread.
 _STEP_END_TIMEOUT_S = (_PIPELINED_LARGE_STEPS + 1) * LARGE_STEP_CPU_S  # Enough for all steps in flight to end.
 
 _Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -122,7 +122,7 @@ class IsolatedTokenizer:
             ProcessLostError: If the step has not run, or its process has frozen.
         """
         process = self._small if small else self._large
-        return await process.run(step, arguments, small)
+        return await process.run(step, arguments)
 
     async def aclose(self, *, kill: bool = False) -> None:
         """Close the sockets, and wait until the processes have ended. Without `kill`, running steps may finish."""
@@ -162,7 +162,7 @@ class IsolatedTokenizer:
         finally:
             writer.transport.abort()
 
-        self.metadata, fork_server_bytes = await _unpickle(reply)
+        self.metadata, fork_server_bytes = _unpickle(reply)
         metadata_bytes = 2 * len(reply)  # An estimate from the size of its pickle.
         self.memory_bytes = fork_server_bytes + 2 * _STEP_PROCESS_BYTES + metadata_bytes
 
@@ -186,6 +186,18 @@ class IsolatedTokenizer:
         return reader, writer
 
 
+@dataclass
+class _PendingStep:
+    """A step that has been sent. It outlives a cancelled caller, because its reply still arrives."""
+
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    reply: bytes = b""
+
+    def end(self, reply: bytes) -> None:
+        self.reply = reply
+        self.ended.set()
+
+
 class _StepProcess:
     """The connection to one step process, which is forked on first use and again after it has ended.
 
@@ -205,17 +217,18 @@ class _StepProcess:
         self._permits = FairSemaphore(max_pending)
         self._connecting = asyncio.Lock()
         self._writer: asyncio.StreamWriter | None = None  # None while there is no process.
-        self._pending: deque[asyncio.Future[bytes]] = deque()  # The replies that are due, oldest first.
+        self._pending: deque[_PendingStep] = deque()  # Oldest first.
         self._timer: SilenceTimer | None = None  # Times the oldest pending step.
         self._is_closed = False
 
-    async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
+    async def run(self, step: Callable[..., Any], arguments: tuple[object, ...]) -> Any:
         """Wait for one of the `max_pending` permits, send the step, and return its result or raise its error."""
         async with self._permits.hold(CURRENT_TENANT.get()):
-            request = await offload(partial(pickle.dumps, (self._cpu_s, step, arguments)), inline=small)
             writer = self._writer or await self._connect()
+            # Pickling holds the GIL from start to end, so on a thread it would stall the event loop just as long.
+            request = pickle.dumps((self._cpu_s, step, arguments))
 
-            pending: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+            pending = _PendingStep()
             self._pending.append(pending)
             if len(self._pending) == 1:
                 self._restart_timer()
@@ -224,13 +237,14 @@ class _StepProcess:
             del request  # It may hold a whole prompt, and the reply may take seconds.
 
             try:
-                reply = await shield(pending)  # If this task is cancelled, `pending` still receives the reply.
+                await pending.ended.wait()
             except asyncio.CancelledError:
                 # A step that was sent cannot be cancelled. Hold the permit until it ends, or a client could exceed
                 # `max_pending` by sending requests and disconnecting.
-                await asyncio.wait([pending], timeout=_STEP_END_TIMEOUT_S)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(pending.ended.wait(), _STEP_END_TIMEOUT_S)
                 raise
-        return await _unpickle(reply)
+        return _unpickle(pending.reply)
 
     def close(self) -> None:
         """Close the connection for good. The pending steps raise `ProcessLostError`."""
@@ -257,7 +271,7 @@ class _StepProcess:
         with suppress(EOFError, OSError):
             while True:
                 reply = await _receive(reader)
-                self._pending.popleft().set_result(reply)
+                self._pending.popleft().end(reply)
                 self._restart_timer()
                 del reply  # Otherwise it would stay in memory until the next reply.
 
@@ -268,9 +282,9 @@ class _StepProcess:
         # The oldest step was running, so it is blamed for the crash. The others had not begun.
         if self._pending and not self._is_closed:
             limits = f"{self._cpu_s:g} s or {STEP_MEMORY_BYTES >> 20} MiB"
-            self._pending.popleft().set_result(pickle.dumps(BundleError(f"it crashed, or needs over {limits}")))
+            self._pending.popleft().end(pickle.dumps(BundleError(f"it crashed, or needs over {limits}")))
         while self._pending:
-            self._pending.popleft().set_result(pickle.dumps(ProcessLostError()))
+            self._pending.popleft().end(pickle.dumps(ProcessLostError()))
         self._restart_timer()
 
 
@@ -279,9 +293,9 @@ async def _receive(reader: asyncio.StreamReader) -> bytes:
     return await reader.readexactly(length)
 
 
-async def _unpickle(reply: bytes) -> Any:
+def _unpickle(reply: bytes) -> Any:
     """Return the result in a reply, or raise the exception in it."""
-    value = await offload(partial(pickle.loads, reply), inline=len(reply) <= _INLINE_REPLY_BYTES)
+    value = pickle.loads(reply)  # noqa: S301  (written by `tokenizer_process`)
     try:
         if isinstance(value, Exception):
             raise value
