@@ -28,7 +28,7 @@ stored response. Above, the cache has these entries for the first turn:
 from __future__ import annotations
 
 import sys
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -41,11 +41,11 @@ from segue_ingress.limits import PromptMeter, measure_objects, offload
 from segue_ingress.templates.control_tokens import MARK
 from segue_ingress.templates.images import REFERENCE, REFERENCE_START, images_of
 from segue_ingress.tokenizing.answers import match_reply, reply_digest
-from segue_ingress.tokenizing.inline_reasoning import extract_reasoning
-from segue_ingress.tokenizing.pieces import Piece
-from segue_ingress.tokenizing.segments import Segments, chain_digest, encode_segments
+from segue_ingress.tokenizing.inline_reasoning import extract_reasoning, may_have_inline_reasoning
+from segue_ingress.tokenizing.pieces import Piece, next_excerpts
+from segue_ingress.tokenizing.segments import Segments, chain_digest, encode_segments, text_digest
 from segue_ingress.tokenizing.token_cache import CacheScope, ScopeTable, TokenCache
-from segue_ingress.tokenizing.tokenizer import LocalTokenizer, ModelTokenizer
+from segue_ingress.tokenizing.tokenizer import SMALL_ENCODING_CHARACTERS, LocalTokenizer, ModelTokenizer
 
 # Work within these limits takes a few milliseconds. `ModelTokenizer.run` is told that it is `small`, and sends it to a
 # child process in which it does not queue behind long prompts.
@@ -57,6 +57,10 @@ _SMALL_ANSWER_TOKENS = 2_048
 _MAX_ANSWER_CHARACTERS = 1 << 20
 _BYTES_PER_SEGMENT = 256  # An estimate for its position and its digests.
 _RECENT_REPLIES = 3  # A client may add assistant messages of its own after the model's.
+
+# The cache entry which records that a message has ended a prompt. The suffix sets its key apart from a segment's.
+_SEEN = Piece(TokenIds(), length=0)
+_SEEN_KEY_SUFFIX = b"?"
 
 
 class NoChatTemplateError(ValueError):
@@ -115,10 +119,17 @@ class ChatPrompt:
 
 
 class _Rendered(NamedTuple):
-    """A rendered conversation. `replies` has the index of each recent assistant message, by its `reply_digest`."""
+    """A rendered conversation.
+
+    Attributes:
+        segments: Its text.
+        replies: The index of each recent assistant message, by its `reply_digest`.
+        new_segments: The ids of the new message's segment by its index, if it was tokenized in the same step.
+    """
 
     segments: Segments
     replies: dict[bytes, int]
+    new_segments: dict[int, Piece]
 
 
 class _ClosedTurn(NamedTuple):
@@ -159,15 +170,17 @@ async def build_chat_prompt(
         ApiError: If the prompt exceeds the limits of `meter` or cannot be tokenized.
     """
     # Reasoning is extracted in this process: on the event loop if the request holds little memory, or else on a thread.
-    holds_little_memory = meter is None or meter.memory.is_small
-    extract = partial(_extract_reasoning_and_measure, conversation, tokenizer)
-    conversation, copied_bytes = await offload(extract, inline=holds_little_memory)
-    if meter is not None:
-        meter.memory.add(copied_bytes)
+    if may_have_inline_reasoning(conversation, tokenizer):
+        holds_little_memory = meter is None or meter.memory.is_small
+        extract = partial(_extract_reasoning_and_measure, conversation, tokenizer)
+        conversation, copied_bytes = await offload(extract, inline=holds_little_memory)
+        if meter is not None:
+            meter.memory.add(copied_bytes)
 
     is_quick = _is_quick_to_render(conversation)
+    new_content = _take_new_content(cache, scope, conversation.messages)
     # The stored ids are not needed for rendering, and would be slow to send to the child process.
-    rendered = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=is_quick)
+    rendered = await tokenizer.run(_render, replace(conversation, previous_turn=None), new_content, small=is_quick)
     segments = rendered.segments
     if meter is not None:
         meter.memory.add(sys.getsizeof(segments.text) + len(segments.prefix_digests) * _BYTES_PER_SEGMENT)
@@ -186,7 +199,7 @@ async def build_chat_prompt(
         if placed is not None:
             answers[placed.end_bound] = placed.piece
 
-    joined = await encode_segments(tokenizer, cache, scope, segments, answers, meter)
+    joined = await encode_segments(tokenizer, cache, scope, segments, answers, meter, rendered.new_segments)
     digest_before_last_segment = segments.prefix_digests[-2]  # The final digest covers the whole text.
     return ChatPrompt(
         conversation=conversation,
@@ -268,8 +281,38 @@ def _is_quick_to_render(conversation: Conversation) -> bool:
     return sum(len(text) for text in texts if text) <= _SMALL_CHARACTERS
 
 
-def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> _Rendered:
-    """Apply the chat template, and split the text into segments. This runs in the tokenizer's child process."""
+def _take_new_content(cache: TokenCache, scope: CacheScope, messages: Sequence[Message]) -> str:
+    """Return the last message's text if it is short and the cache has not seen it, and record that it now has.
+
+    That message is often the only new text. The step that renders then tokenizes it too, which saves a second step.
+    """
+    if not messages or len(messages[-1].content) > SMALL_ENCODING_CHARACTERS:
+        return ""
+    key = text_digest(messages[-1].content) + _SEEN_KEY_SUFFIX
+    if cache.table(scope).get(key, Piece) is not None:
+        return ""
+    cache.put(scope, key, _SEEN)
+    return messages[-1].content.strip()  # Many templates trim it.
+
+
+def _encode_segment_with(tokenizer: LocalTokenizer, segments: Segments, content: str) -> dict[int, Piece]:
+    """Return the ids of the last segment that has `content`, by its index, unless it is long or there is none."""
+    position = segments.text.rfind(content, -2 * SMALL_ENCODING_CHARACTERS) if content else -1
+    if position < 0:
+        return {}
+    index = bisect_right(segments.bounds, position) - 1
+    span = segments.span(index)
+    if span.end - span.start > SMALL_ENCODING_CHARACTERS or segments.digests[index] in segments.images:
+        return {}
+    (piece,) = tokenizer.encode_pieces(next_excerpts(segments.text, [span]), max_tokens=None)
+    return {index: piece}
+
+
+def _render(tokenizer: LocalTokenizer, conversation: Conversation, new_content: str) -> _Rendered:
+    """Apply the chat template, split the text into segments, and tokenize the segment that has `new_content`.
+
+    This runs in the tokenizer's child process.
+    """
     if tokenizer.template is None:
         raise NoChatTemplateError(
             "the model has no chat template: use /v1/completions, "
@@ -285,7 +328,7 @@ def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> _Rendered:
         reply_digest(messages[index], messages[:index], tokenizer.call_format): index
         for index in islice(newest_first, _RECENT_REPLIES)
     }
-    return _Rendered(segments, replies)
+    return _Rendered(segments, replies, _encode_segment_with(tokenizer, segments, new_content))
 
 
 def _find_cached_turn(table: ScopeTable, rendered: _Rendered) -> _ClosedTurn | None:
@@ -293,7 +336,7 @@ def _find_cached_turn(table: ScopeTable, rendered: _Rendered) -> _ClosedTurn | N
 
     Any segment may have been the last one of an earlier prompt, so each is tried, from the end of the text backwards.
     """
-    segments, replies = rendered
+    segments, replies, _ = rendered
     for prefix_digest, start in zip(reversed(segments.prefix_digests), reversed(segments.bounds), strict=True):
         for digest in replies:
             if prefix_digest + digest in table:  # This test is cheaper than `get`, and nearly all keys miss.
@@ -308,7 +351,7 @@ async def _place_turn(
     tokenizer: ModelTokenizer, messages: Sequence[Message], rendered: _Rendered, closed: _ClosedTurn
 ) -> _PlacedTurn | None:
     """Find the segments that the ids of an earlier turn replace. Return None if the prompt does not repeat the turn."""
-    segments, replies = rendered
+    segments, replies, _ = rendered
     turn = closed.tokens
 
     # The prompt must begin with the earlier prompt's text, and have the same reply.

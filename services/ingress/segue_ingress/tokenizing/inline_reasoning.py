@@ -16,6 +16,15 @@ from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 _LINE_BREAKS = "\r\n"  # Templates write their own around the markers. Spaces stay, since they may be indentation.
 
 
+def may_have_inline_reasoning(conversation: Conversation, tokenizer: ModelTokenizer) -> bool:
+    """Return False if `extract_reasoning` would change nothing. This reads only the start of each message."""
+    markers = tokenizer.reasoning_format
+    if markers is None:
+        return False
+    start = markers.start.lstrip()
+    return any(m.role == "assistant" and m.content.lstrip().startswith(start) for m in conversation.messages)
+
+
 def extract_reasoning(conversation: Conversation, tokenizer: ModelTokenizer) -> Conversation:
     """Move reasoning between the model's markers from the start of each assistant message into its `reasoning`."""
     markers = tokenizer.reasoning_format

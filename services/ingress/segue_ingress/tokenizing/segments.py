@@ -41,6 +41,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import accumulate, islice, pairwise
+from types import MappingProxyType
 from typing import NamedTuple
 
 from segue.image_rules import ImageRule
@@ -162,6 +163,7 @@ async def encode_segments(
     segments: Segments,
     answers: Mapping[int, Piece],
     meter: PromptMeter | None,
+    encoded: Mapping[int, Piece] = MappingProxyType({}),
 ) -> JoinedIds:
     """Return the ids of a text. Only the text that is neither in the cache nor in `answers` is tokenized.
 
@@ -171,14 +173,22 @@ async def encode_segments(
         segments: The text.
         answers: Answers that the caller has found, by the index in `segments.bounds` at which each ends.
         meter: Counts the ids as they are found, and raises an error as soon as they exceed the model's context.
+        encoded: Segments that the caller has just tokenized, by their index.
 
     Raises:
         ApiError: As `ModelTokenizer.encode`.
     """
-    # 1. Take the answers and the whole segments that are cached.
+    # 1. Take the answers and the whole segments that are cached or in `encoded`.
     table = cache.table(scope)
     lookup = _look_up(table, segments, answers)
     packed_ids = lookup.packed_ids
+    missing_texts = []
+    for index in lookup.missing_texts:
+        if index in encoded:
+            cache.put(scope, segments.digests[index], encoded[index])
+            packed_ids[index] = encoded[index].ids.data
+        else:
+            missing_texts.append(index)
     if meter is not None:
         meter.add(_count_ids(packed_ids))
 
@@ -193,7 +203,7 @@ async def encode_segments(
         packed_ids[index] = image_ids.data
 
     # 3. A missing segment that is long may still begin with cached pieces. Tokenize the rest of each missing segment.
-    starts = [_cached_start(table, segments, index, meter) for index in lookup.missing_texts]
+    starts = [_cached_start(table, segments, index, meter) for index in missing_texts]
     pieces_per_span = await tokenizer.encode_spans(segments.text, [start.rest for start in starts], meter)
 
     # 4. Cache a segment piece by piece if it has several and all are cacheable, and otherwise as a whole.

@@ -2,7 +2,7 @@
 
 Keys are digests, which `segments` and `chat_prompt` choose. An entry is a `Piece`, which has the ids of some text, or
 `TurnTokens`, which has the ids of an answer that no prompt has repeated yet. A miss only costs tokenizing, or prefill
-if the ids were an answer's.
+if the ids were an answer's. A `Piece` without ids records only that a message has been seen.
 
 Tenants and cache salts share no entries, so the time of a request reveals nothing about another client's prompts.
 """

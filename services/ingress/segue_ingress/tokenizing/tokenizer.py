@@ -10,6 +10,7 @@ import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
+from functools import cached_property
 from typing import Any, cast
 
 from segue.image_rules import ImageRule, TextOnly
@@ -35,7 +36,7 @@ _MAX_BOS_IDS = 16
 # The first and the last character of a tag. The full-width bars (U+FF5C) are those of DeepSeek's `｜DSML｜`.
 _TAG_BRACKETS = ("<>", "[]", "｜｜")
 
-_SMALL_CHARACTERS = 8_192  # Encoding this many characters takes about 2 ms, and still counts as a small step.
+SMALL_ENCODING_CHARACTERS = 8_192  # Encoding this many takes about 2 ms, and still counts as a small step.
 _SPAN_COST_CHARACTERS = 64  # The fixed cost of a span equals that of encoding this many characters.
 
 
@@ -84,7 +85,7 @@ class ModelTokenizer:
     text_only_reason: str
     run_step: Callable[[Callable[..., Any], tuple[object, ...], bool], Awaitable[Any]]
 
-    @property
+    @cached_property
     def reasoning_format(self) -> ReasoningFormat | None:
         """The markers around the model's reasoning, or None if neither its call format nor its template has any."""
         source = self.template_source or ""
@@ -123,7 +124,7 @@ class ModelTokenizer:
         pieces_per_span: list[list[Piece]] = [[] for _ in spans]
         # The text that is left of each span, with the span's index.
         unfinished = deque((index, span) for index, span in enumerate(spans) if span.start < span.end)
-        small = sum(span.end - span.start + _SPAN_COST_CHARACTERS for span in spans) <= _SMALL_CHARACTERS
+        small = sum(span.end - span.start + _SPAN_COST_CHARACTERS for span in spans) <= SMALL_ENCODING_CHARACTERS
         while unfinished:
             # An `Excerpt` is the part of a span's text that one step needs, and the offset at which to start in it.
             excerpts = next_excerpts(text, (span for _, span in unfinished))

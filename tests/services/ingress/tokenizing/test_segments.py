@@ -20,7 +20,7 @@ from segue_ingress.templates.jinja import JinjaTemplate
 from segue_ingress.tokenizing import segments
 from segue_ingress.tokenizing.chat_prompt import ChatPrompt, build_chat_prompt, cache_turn
 from segue_ingress.tokenizing.token_cache import CacheScope, TokenCache
-from segue_ingress.tokenizing.tokenizer import LocalTokenizer
+from segue_ingress.tokenizing.tokenizer import LocalTokenizer, ModelTokenizer
 from tests.services.ingress.support.models import byte_fallback, byte_level
 from tests.services.ingress.support.real_templates import FAMILIES
 from tests.services.ingress.support.tool_templates import HERMES, tool_model
@@ -82,7 +82,9 @@ class Replica:
         self.cache = TokenCache(bytes_per_scope=8 << 20, max_scopes=8)
         self.tool = Tool("read", "Read a file.")
         self.renders = 0
+        self.steps = 0  # The trips to the tokenizer's process.
         self.encoded: list[int] = []  # The characters of each step that tokenizes.
+        run = ModelTokenizer.run
         render = JinjaTemplate.render
         encode = LocalTokenizer.encode_pieces
 
@@ -90,16 +92,22 @@ class Replica:
             self.renders += 1
             return render(*arguments, **options)
 
-        def count_encode(*arguments: Any) -> Any:
-            pieces = encode(*arguments)
+        def count_encode(*arguments: Any, **options: Any) -> Any:
+            pieces = encode(*arguments, **options)
             self.encoded.append(sum(piece.length for piece in pieces))
             return pieces
 
+        def count_step(*arguments: Any, **options: Any) -> Any:
+            self.steps += 1
+            return run(*arguments, **options)
+
+        monkeypatch.setattr(ModelTokenizer, "run", count_step)
         monkeypatch.setattr(JinjaTemplate, "render", count_render)
         monkeypatch.setattr(LocalTokenizer, "encode_pieces", count_encode)
 
     async def prompt(self, messages: list[Message], scope: CacheScope = SCOPE) -> ChatPrompt:
         self.renders = 0
+        self.steps = 0
         self.encoded = []
         tools = [self.tool] * any(message.tool_calls for message in messages)
         return await build_chat_prompt(self.model, self.cache, scope, Conversation(list(messages), tools))
@@ -139,7 +147,7 @@ async def test_tokens_that_depend_on_their_neighbours_keep_their_ids(kind: str, 
 @pytest.mark.matrix
 @pytest.mark.parametrize("rewritten", [False, True])
 @pytest.mark.parametrize("family", FAMILIES)
-async def test_a_step_renders_once_and_tokenizes_its_new_text_in_one_call(
+async def test_a_step_renders_once_and_tokenizes_only_its_new_text(
     family: str, rewritten: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica = Replica(load(family, "byte level"), monkeypatch)
@@ -155,9 +163,43 @@ async def test_a_step_renders_once_and_tokenizes_its_new_text_in_one_call(
         assert replica.renders == 1
         messages += [Message("assistant", f"Answer {step}" + ("!" if rewritten else ".")), Message("user", f"{step}?")]
         prompt = await replica.prompt(messages)
-        assert replica.renders == len(replica.encoded) == 1
+        assert replica.renders == 1
+        assert replica.steps <= (2 if rewritten else 3)  # Rendering, placing the answer, and tokenizing the rest.
         # Only the new messages were tokenized, and they are a small part of the prompt.
-        assert replica.encoded[0] < 1_000 < len(prompt.text) / 8
+        assert sum(replica.encoded) < 1_000 < len(prompt.text) / 8
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("family", FAMILIES)
+async def test_a_new_question_takes_one_step_and_a_repeated_one_is_not_tokenized(
+    family: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica = Replica(load(family, "byte level"), monkeypatch)
+    system = Message("system", "Be brief. " * 100)
+    await replica.prompt([system, Message("user", "The first question.")])
+
+    messages = [system, Message("user", " Another question.\n")]
+    prompt = await replica.prompt(messages)
+    assert replica.steps == 1
+    assert (await replica.prompt(messages)).ids == prompt.ids == replica.model.control_tokens.encode(prompt.text)
+    assert replica.encoded == []
+
+
+async def test_a_step_with_a_known_answer_takes_two_trips(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = Replica(load("qwen3_coder", "byte level"), monkeypatch)
+    messages = [Message("user", "Go."), *tool_step("a", "first result")]
+    prompt = await replica.prompt(messages)
+    reply = Message("assistant", "Next.")
+    cache_turn(replica.model, replica.cache, SCOPE, prompt, reply, replica.model.control_tokens.encode(reply.content))
+    prompt = await replica.prompt([*messages, reply, Message("tool", "second result")])
+    assert prompt.spliced_tokens and replica.steps == 2
+
+
+async def test_without_a_cache_no_text_is_tokenized_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = Replica(tool_model(HERMES), monkeypatch)
+    replica.cache = TokenCache(bytes_per_scope=0)
+    prompt = await replica.prompt([Message("user", "A question.")])
+    assert sum(replica.encoded) == len(prompt.text)
 
 
 async def test_tenants_share_no_segments(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,7 +208,7 @@ async def test_tenants_share_no_segments(monkeypatch: pytest.MonkeyPatch) -> Non
     await replica.prompt(messages)
     for scope in (CacheScope(tenant="b", model="m"), CacheScope(tenant="a", model="n"), CacheScope("a", "m", b"other")):
         prompt = await replica.prompt(messages, scope)
-        assert replica.encoded == [len(prompt.text)]
+        assert sum(replica.encoded) == len(prompt.text)
     await replica.prompt(messages)
     assert replica.encoded == []
 
@@ -200,7 +242,8 @@ async def test_the_number_of_segments_is_bounded(monkeypatch: pytest.MonkeyPatch
     replica = Replica(tool_model(HERMES), monkeypatch)
     prompt = await replica.prompt([Message("user", str(index)) for index in range(20)])
     assert prompt.ids == replica.model.control_tokens.encode(prompt.text)
-    assert len(replica.cache._tables[SCOPE].entries) <= 4 + 1  # Four cuts give at most five segments.
+    with_ids = [entry for entry in replica.cache._tables[SCOPE].entries.values() if entry.ids]
+    assert len(with_ids) <= 4 + 1  # Four cuts give at most five segments.
 
 
 @pytest.mark.parametrize("words", [100, 10_000])
