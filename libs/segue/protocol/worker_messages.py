@@ -124,6 +124,7 @@ class Load:
     headroom_tokens: int = 0  # Available KV cache that offers cannot get, because accepted answers will grow into it.
     context_tokens: int = 0  # The input of all active assignments, and their output so far.
     server_pages: Pages = Pages()  # A remote server's real KV cache, if its size is known. It limits no offer.
+    prefetches: int = 0  # Active assignments that have no client: the prefetches of handovers, and test prompts.
 
 
 @dataclass(frozen=True, slots=True)

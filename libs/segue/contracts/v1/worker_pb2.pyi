@@ -101,7 +101,7 @@ class OfferReply(_message.Message):
     def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., accepted: _Optional[bool] = ..., reason: _Optional[_Union[_common_pb2.DeclineReason, str]] = ..., detail: _Optional[str] = ..., load: _Optional[_Union[Load, _Mapping]] = ...) -> None: ...
 
 class Load(_message.Message):
-    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "starvation_reservations", "background_tenants", "headroom_tokens", "context_tokens", "server_pages")
+    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "starvation_reservations", "background_tenants", "headroom_tokens", "context_tokens", "server_pages", "prefetches")
     QUEUE_MS_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     DECODING_FIELD_NUMBER: _ClassVar[int]
@@ -114,6 +114,7 @@ class Load(_message.Message):
     HEADROOM_TOKENS_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     SERVER_PAGES_FIELD_NUMBER: _ClassVar[int]
+    PREFETCHES_FIELD_NUMBER: _ClassVar[int]
     queue_ms: float
     active: int
     decoding: int
@@ -126,7 +127,8 @@ class Load(_message.Message):
     headroom_tokens: int
     context_tokens: int
     server_pages: Pages
-    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., starvation_reservations: _Optional[_Iterable[_Union[StarvationReservation, _Mapping]]] = ..., background_tenants: _Optional[_Iterable[str]] = ..., headroom_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., server_pages: _Optional[_Union[Pages, _Mapping]] = ...) -> None: ...
+    prefetches: int
+    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., starvation_reservations: _Optional[_Iterable[_Union[StarvationReservation, _Mapping]]] = ..., background_tenants: _Optional[_Iterable[str]] = ..., headroom_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., server_pages: _Optional[_Union[Pages, _Mapping]] = ..., prefetches: _Optional[int] = ...) -> None: ...
 
 class StarvationReservation(_message.Message):
     __slots__ = ("request_id", "tenant", "priority", "all_tenants", "spare_tokens")

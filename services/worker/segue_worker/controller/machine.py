@@ -421,13 +421,15 @@ class WorkerMachine:
     def load(self, queue_ms: float, pages: Pages, now_ms: float) -> Load:
         """Return the load for routers: the engine's queue time and page counts, and the machine's own counts."""
         phases = [state.phase for state in self._assignments.values()]
+        request_phases = self.request_phases()
         queue_full = len(phases) >= self._places(now_ms)
         scarce_resource = Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS
         return Load(
             queue_ms=queue_ms,
             active=len(phases),
             decoding=phases.count(Phase.DECODING),
-            waiting=sum(phase in _NOT_STARTED for phase in self.request_phases()),
+            waiting=sum(phase in _NOT_STARTED for phase in request_phases),
+            prefetches=len(phases) - len(request_phases),
             pages=pages,
             dominant_tenant=self._shares.dominant_tenant(scarce_resource),
             queue_full=queue_full,

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from segue.protocol.common import GROWTH_TOKENS, QUANTUM_TOKENS, AssignmentId, DeclineReason
+from segue.protocol.worker_messages import Pages
 from segue_worker.controller import events
 from segue_worker.controller.state import Phase
 from tests.services.worker.controller.device import Device
@@ -126,3 +127,11 @@ def test_a_drain_ends_the_workers_own_prefetches() -> None:
     prefetch(device, "a")
     device.feed(events.DrainRequested())
     assert device.running() == [answer]
+
+
+def test_the_load_tells_prefetches_from_the_requests_of_clients() -> None:
+    device = Device()
+    device.offer("a")
+    prefetch(device, "a")
+    load = device.machine.load(queue_ms=0.0, pages=Pages(), now_ms=0.0)
+    assert (load.active, load.prefetches) == (2, 1)
