@@ -25,35 +25,35 @@ _sym_db = _symbol_database.Default()
 from segue.contracts.v1 import common_pb2 as segue_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18segue/v1/decisions.proto\x12\x08segue.v1\x1a\x15segue/v1/common.proto\"\xa2\x01\n\x08\x46\x61ilover\x12\x13\n\x0b\x66rom_worker\x18\x01 \x01(\t\x12(\n\x06reason\x18\x02 \x01(\x0e\x32\x18.segue.v1.AttemptOutcome\x12\x12\n\nresumed_at\x18\x03 \x01(\r\x12\x11\n\tto_worker\x18\x04 \x01(\t\x12\x10\n\x08pause_ms\x18\x05 \x01(\x02\x12\x1e\n\x05usage\x18\x06 \x01(\x0b\x32\x0f.segue.v1.Usage\"\xaa\x02\n\x0f\x44\x65\x63isionAttempt\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\r\x12\x0e\n\x06\x63hoice\x18\x02 \x01(\r\x12)\n\x07outcome\x18\x03 \x01(\x0e\x32\x18.segue.v1.AttemptOutcome\x12(\n\x07\x64\x65\x63line\x18\x04 \x01(\x0e\x32\x17.segue.v1.DeclineReason\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t\x12\x19\n\x11predicted_ttft_ms\x18\x06 \x01(\x02\x12\x1d\n\x10measured_ttft_ms\x18\x07 \x01(\x02H\x00\x88\x01\x01\x12\x1e\n\x05usage\x18\x08 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\"\n\x07timings\x18\t \x01(\x0b\x32\x11.segue.v1.TimingsB\x13\n\x11_measured_ttft_ms\"1\n\x10PrunedCandidates\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\xba\x04\n\x0e\x44\x65\x63isionRecord\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07plan_id\x18\x02 \x01(\r\x12\x12\n\ndecided_ms\x18\x03 \x01(\x04\x12\x0e\n\x06router\x18\x04 \x01(\t\x12\r\n\x05model\x18\x05 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x06 \x01(\t\x12\x0e\n\x06worker\x18\x07 \x01(\t\x12\x15\n\rprompt_tokens\x18\x08 \x01(\r\x12\x12\n\nresumed_at\x18\t \x01(\r\x12#\n\x06ranked\x18\n \x03(\x0b\x32\x13.segue.v1.Candidate\x12*\n\x06pruned\x18\x0b \x03(\x0b\x32\x1a.segue.v1.PrunedCandidates\x12+\n\x08\x61ttempts\x18\x0c \x03(\x0b\x32\x19.segue.v1.DecisionAttempt\x12\x16\n\x0e\x66\x61\x63ts_revision\x18\r \x01(\x03\x12\r\n\x05\x61void\x18\x0e \x03(\t\x12%\n\ttask_step\x18\x0f \x01(\x0e\x32\x12.segue.v1.TaskStep\x12\x13\n\x0bshed_reason\x18\x10 \x01(\t\x12)\n\x07outcome\x18\x11 \x01(\x0e\x32\x18.segue.v1.RequestOutcome\x12\r\n\x05\x65rror\x18\x12 \x01(\t\x12\x12\n\nelapsed_ms\x18\x13 \x01(\x02\x12\x18\n\x10longest_pause_ms\x18\x14 \x01(\x02\x12%\n\tfailovers\x18\x15 \x03(\x0b\x32\x12.segue.v1.Failover\x12\x10\n\x08prefetch\x18\x16 \x01(\x08\"C\n\x16\x41ppendDecisionsRequest\x12)\n\x07records\x18\x01 \x03(\x0b\x32\x18.segue.v1.DecisionRecord\"\x19\n\x17\x41ppendDecisionsResponse\"\x96\x02\n\x14ListDecisionsRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07\x66rom_ms\x18\x02 \x01(\x04\x12\x10\n\x08until_ms\x18\x03 \x01(\x04\x12\x0e\n\x06worker\x18\x04 \x01(\t\x12)\n\x07outcome\x18\x05 \x01(\x0e\x32\x18.segue.v1.AttemptOutcome\x12(\n\x07\x64\x65\x63line\x18\x06 \x01(\x0e\x32\x17.segue.v1.DeclineReason\x12\r\n\x05model\x18\x07 \x01(\t\x12\x11\n\tpage_size\x18\x08 \x01(\r\x12\x12\n\npage_token\x18\t \x01(\t\x12\x11\n\x04shed\x18\n \x01(\x08H\x00\x88\x01\x01\x12\x10\n\x08\x66\x61ilover\x18\x0b \x01(\x08\x42\x07\n\x05_shed\"[\n\x15ListDecisionsResponse\x12)\n\x07records\x18\x01 \x03(\x0b\x32\x18.segue.v1.DecisionRecord\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"(\n\x12GetDecisionRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"@\n\x13GetDecisionResponse\x12)\n\x07records\x18\x01 \x03(\x0b\x32\x18.segue.v1.DecisionRecord*\x8e\x03\n\x0e\x41ttemptOutcome\x12\x1f\n\x1b\x41TTEMPT_OUTCOME_UNSPECIFIED\x10\x00\x12\x1d\n\x19\x41TTEMPT_OUTCOME_COMPLETED\x10\x01\x12\x1c\n\x18\x41TTEMPT_OUTCOME_DECLINED\x10\x02\x12\x1d\n\x19\x41TTEMPT_OUTCOME_TIMED_OUT\x10\x03\x12\x1f\n\x1b\x41TTEMPT_OUTCOME_WORKER_LOST\x10\x04\x12\"\n\x1e\x41TTEMPT_OUTCOME_WORKER_RETIRED\x10\x05\x12!\n\x1d\x41TTEMPT_OUTCOME_ROUTE_DROPPED\x10\x06\x12\x1a\n\x16\x41TTEMPT_OUTCOME_FAILED\x10\x07\x12\x1d\n\x19\x41TTEMPT_OUTCOME_CANCELLED\x10\x08\x12\x1c\n\x18\x41TTEMPT_OUTCOME_DEADLINE\x10\t\x12\x1d\n\x19\x41TTEMPT_OUTCOME_PREEMPTED\x10\n\x12\x1f\n\x1b\x41TTEMPT_OUTCOME_HANDED_OVER\x10\x0b*\xc5\x01\n\x0eRequestOutcome\x12\x1f\n\x1bREQUEST_OUTCOME_UNSPECIFIED\x10\x00\x12\x1b\n\x17REQUEST_OUTCOME_RUNNING\x10\x01\x12\x1d\n\x19REQUEST_OUTCOME_COMPLETED\x10\x02\x12\x1d\n\x19REQUEST_OUTCOME_CANCELLED\x10\x03\x12\x1a\n\x16REQUEST_OUTCOME_FAILED\x10\x04\x12\x1b\n\x17REQUEST_OUTCOME_REFUSED\x10\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18segue/v1/decisions.proto\x12\x08segue.v1\x1a\x15segue/v1/common.proto\"\xba\x01\n\x08\x46\x61ilover\x12\x13\n\x0b\x66rom_worker\x18\x01 \x01(\t\x12(\n\x06reason\x18\x02 \x01(\x0e\x32\x18.segue.v1.AttemptOutcome\x12\x12\n\nresumed_at\x18\x03 \x01(\r\x12\x11\n\tto_worker\x18\x04 \x01(\t\x12\x10\n\x08pause_ms\x18\x05 \x01(\x02\x12\x1e\n\x05usage\x18\x06 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\x16\n\x0ehandover_cause\x18\x07 \x01(\t\"\xaa\x02\n\x0f\x44\x65\x63isionAttempt\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\r\x12\x0e\n\x06\x63hoice\x18\x02 \x01(\r\x12)\n\x07outcome\x18\x03 \x01(\x0e\x32\x18.segue.v1.AttemptOutcome\x12(\n\x07\x64\x65\x63line\x18\x04 \x01(\x0e\x32\x17.segue.v1.DeclineReason\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t\x12\x19\n\x11predicted_ttft_ms\x18\x06 \x01(\x02\x12\x1d\n\x10measured_ttft_ms\x18\x07 \x01(\x02H\x00\x88\x01\x01\x12\x1e\n\x05usage\x18\x08 \x01(\x0b\x32\x0f.segue.v1.Usage\x12\"\n\x07timings\x18\t \x01(\x0b\x32\x11.segue.v1.TimingsB\x13\n\x11_measured_ttft_ms\"1\n\x10PrunedCandidates\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\xba\x04\n\x0e\x44\x65\x63isionRecord\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07plan_id\x18\x02 \x01(\r\x12\x12\n\ndecided_ms\x18\x03 \x01(\x04\x12\x0e\n\x06router\x18\x04 \x01(\t\x12\r\n\x05model\x18\x05 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x06 \x01(\t\x12\x0e\n\x06worker\x18\x07 \x01(\t\x12\x15\n\rprompt_tokens\x18\x08 \x01(\r\x12\x12\n\nresumed_at\x18\t \x01(\r\x12#\n\x06ranked\x18\n \x03(\x0b\x32\x13.segue.v1.Candidate\x12*\n\x06pruned\x18\x0b \x03(\x0b\x32\x1a.segue.v1.PrunedCandidates\x12+\n\x08\x61ttempts\x18\x0c \x03(\x0b\x32\x19.segue.v1.DecisionAttempt\x12\x16\n\x0e\x66\x61\x63ts_revision\x18\r \x01(\x03\x12\r\n\x05\x61void\x18\x0e \x03(\t\x12%\n\ttask_step\x18\x0f \x01(\x0e\x32\x12.segue.v1.TaskStep\x12\x13\n\x0bshed_reason\x18\x10 \x01(\t\x12)\n\x07outcome\x18\x11 \x01(\x0e\x32\x18.segue.v1.RequestOutcome\x12\r\n\x05\x65rror\x18\x12 \x01(\t\x12\x12\n\nelapsed_ms\x18\x13 \x01(\x02\x12\x18\n\x10longest_pause_ms\x18\x14 \x01(\x02\x12%\n\tfailovers\x18\x15 \x03(\x0b\x32\x12.segue.v1.Failover\x12\x10\n\x08prefetch\x18\x16 \x01(\x08\"C\n\x16\x41ppendDecisionsRequest\x12)\n\x07records\x18\x01 \x03(\x0b\x32\x18.segue.v1.DecisionRecord\"\x19\n\x17\x41ppendDecisionsResponse\"\x96\x02\n\x14ListDecisionsRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07\x66rom_ms\x18\x02 \x01(\x04\x12\x10\n\x08until_ms\x18\x03 \x01(\x04\x12\x0e\n\x06worker\x18\x04 \x01(\t\x12)\n\x07outcome\x18\x05 \x01(\x0e\x32\x18.segue.v1.AttemptOutcome\x12(\n\x07\x64\x65\x63line\x18\x06 \x01(\x0e\x32\x17.segue.v1.DeclineReason\x12\r\n\x05model\x18\x07 \x01(\t\x12\x11\n\tpage_size\x18\x08 \x01(\r\x12\x12\n\npage_token\x18\t \x01(\t\x12\x11\n\x04shed\x18\n \x01(\x08H\x00\x88\x01\x01\x12\x10\n\x08\x66\x61ilover\x18\x0b \x01(\x08\x42\x07\n\x05_shed\"[\n\x15ListDecisionsResponse\x12)\n\x07records\x18\x01 \x03(\x0b\x32\x18.segue.v1.DecisionRecord\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"(\n\x12GetDecisionRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"@\n\x13GetDecisionResponse\x12)\n\x07records\x18\x01 \x03(\x0b\x32\x18.segue.v1.DecisionRecord*\x8e\x03\n\x0e\x41ttemptOutcome\x12\x1f\n\x1b\x41TTEMPT_OUTCOME_UNSPECIFIED\x10\x00\x12\x1d\n\x19\x41TTEMPT_OUTCOME_COMPLETED\x10\x01\x12\x1c\n\x18\x41TTEMPT_OUTCOME_DECLINED\x10\x02\x12\x1d\n\x19\x41TTEMPT_OUTCOME_TIMED_OUT\x10\x03\x12\x1f\n\x1b\x41TTEMPT_OUTCOME_WORKER_LOST\x10\x04\x12\"\n\x1e\x41TTEMPT_OUTCOME_WORKER_RETIRED\x10\x05\x12!\n\x1d\x41TTEMPT_OUTCOME_ROUTE_DROPPED\x10\x06\x12\x1a\n\x16\x41TTEMPT_OUTCOME_FAILED\x10\x07\x12\x1d\n\x19\x41TTEMPT_OUTCOME_CANCELLED\x10\x08\x12\x1c\n\x18\x41TTEMPT_OUTCOME_DEADLINE\x10\t\x12\x1d\n\x19\x41TTEMPT_OUTCOME_PREEMPTED\x10\n\x12\x1f\n\x1b\x41TTEMPT_OUTCOME_HANDED_OVER\x10\x0b*\xc5\x01\n\x0eRequestOutcome\x12\x1f\n\x1bREQUEST_OUTCOME_UNSPECIFIED\x10\x00\x12\x1b\n\x17REQUEST_OUTCOME_RUNNING\x10\x01\x12\x1d\n\x19REQUEST_OUTCOME_COMPLETED\x10\x02\x12\x1d\n\x19REQUEST_OUTCOME_CANCELLED\x10\x03\x12\x1a\n\x16REQUEST_OUTCOME_FAILED\x10\x04\x12\x1b\n\x17REQUEST_OUTCOME_REFUSED\x10\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'segue.v1.decisions_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ATTEMPTOUTCOME']._serialized_start=1730
-  _globals['_ATTEMPTOUTCOME']._serialized_end=2128
-  _globals['_REQUESTOUTCOME']._serialized_start=2131
-  _globals['_REQUESTOUTCOME']._serialized_end=2328
+  _globals['_ATTEMPTOUTCOME']._serialized_start=1754
+  _globals['_ATTEMPTOUTCOME']._serialized_end=2152
+  _globals['_REQUESTOUTCOME']._serialized_start=2155
+  _globals['_REQUESTOUTCOME']._serialized_end=2352
   _globals['_FAILOVER']._serialized_start=62
-  _globals['_FAILOVER']._serialized_end=224
-  _globals['_DECISIONATTEMPT']._serialized_start=227
-  _globals['_DECISIONATTEMPT']._serialized_end=525
-  _globals['_PRUNEDCANDIDATES']._serialized_start=527
-  _globals['_PRUNEDCANDIDATES']._serialized_end=576
-  _globals['_DECISIONRECORD']._serialized_start=579
-  _globals['_DECISIONRECORD']._serialized_end=1149
-  _globals['_APPENDDECISIONSREQUEST']._serialized_start=1151
-  _globals['_APPENDDECISIONSREQUEST']._serialized_end=1218
-  _globals['_APPENDDECISIONSRESPONSE']._serialized_start=1220
-  _globals['_APPENDDECISIONSRESPONSE']._serialized_end=1245
-  _globals['_LISTDECISIONSREQUEST']._serialized_start=1248
-  _globals['_LISTDECISIONSREQUEST']._serialized_end=1526
-  _globals['_LISTDECISIONSRESPONSE']._serialized_start=1528
-  _globals['_LISTDECISIONSRESPONSE']._serialized_end=1619
-  _globals['_GETDECISIONREQUEST']._serialized_start=1621
-  _globals['_GETDECISIONREQUEST']._serialized_end=1661
-  _globals['_GETDECISIONRESPONSE']._serialized_start=1663
-  _globals['_GETDECISIONRESPONSE']._serialized_end=1727
+  _globals['_FAILOVER']._serialized_end=248
+  _globals['_DECISIONATTEMPT']._serialized_start=251
+  _globals['_DECISIONATTEMPT']._serialized_end=549
+  _globals['_PRUNEDCANDIDATES']._serialized_start=551
+  _globals['_PRUNEDCANDIDATES']._serialized_end=600
+  _globals['_DECISIONRECORD']._serialized_start=603
+  _globals['_DECISIONRECORD']._serialized_end=1173
+  _globals['_APPENDDECISIONSREQUEST']._serialized_start=1175
+  _globals['_APPENDDECISIONSREQUEST']._serialized_end=1242
+  _globals['_APPENDDECISIONSRESPONSE']._serialized_start=1244
+  _globals['_APPENDDECISIONSRESPONSE']._serialized_end=1269
+  _globals['_LISTDECISIONSREQUEST']._serialized_start=1272
+  _globals['_LISTDECISIONSREQUEST']._serialized_end=1550
+  _globals['_LISTDECISIONSRESPONSE']._serialized_start=1552
+  _globals['_LISTDECISIONSRESPONSE']._serialized_end=1643
+  _globals['_GETDECISIONREQUEST']._serialized_start=1645
+  _globals['_GETDECISIONREQUEST']._serialized_end=1685
+  _globals['_GETDECISIONRESPONSE']._serialized_start=1687
+  _globals['_GETDECISIONRESPONSE']._serialized_end=1751
 # @@protoc_insertion_point(module_scope)

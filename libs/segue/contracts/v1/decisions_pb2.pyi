@@ -51,20 +51,22 @@ REQUEST_OUTCOME_FAILED: RequestOutcome
 REQUEST_OUTCOME_REFUSED: RequestOutcome
 
 class Failover(_message.Message):
-    __slots__ = ("from_worker", "reason", "resumed_at", "to_worker", "pause_ms", "usage")
+    __slots__ = ("from_worker", "reason", "resumed_at", "to_worker", "pause_ms", "usage", "handover_cause")
     FROM_WORKER_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     RESUMED_AT_FIELD_NUMBER: _ClassVar[int]
     TO_WORKER_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
     USAGE_FIELD_NUMBER: _ClassVar[int]
+    HANDOVER_CAUSE_FIELD_NUMBER: _ClassVar[int]
     from_worker: str
     reason: AttemptOutcome
     resumed_at: int
     to_worker: str
     pause_ms: float
     usage: _common_pb2.Usage
-    def __init__(self, from_worker: _Optional[str] = ..., reason: _Optional[_Union[AttemptOutcome, str]] = ..., resumed_at: _Optional[int] = ..., to_worker: _Optional[str] = ..., pause_ms: _Optional[float] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ...) -> None: ...
+    handover_cause: str
+    def __init__(self, from_worker: _Optional[str] = ..., reason: _Optional[_Union[AttemptOutcome, str]] = ..., resumed_at: _Optional[int] = ..., to_worker: _Optional[str] = ..., pause_ms: _Optional[float] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., handover_cause: _Optional[str] = ...) -> None: ...
 
 class DecisionAttempt(_message.Message):
     __slots__ = ("attempt", "choice", "outcome", "decline", "detail", "predicted_ttft_ms", "measured_ttft_ms", "usage", "timings")

@@ -111,13 +111,14 @@ class Failover:
     to_worker: str = ""
     pause_ms: float = 0.0
     usage: Usage = field(default_factory=Usage)
+    handover_cause: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
     """One routing plan, its attempts and the request's state after them. It contains no tokens.
 
-    It has no attempts if the request was shed, or has ended while it waited for another attempt.
+    It has no attempts if the request was shed, or has ended while it waited for a worker.
     """
 
     request_id: str

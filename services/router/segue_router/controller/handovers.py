@@ -150,7 +150,7 @@ class Handovers:
             return None
 
         assert stream.attempts.active is not None
-        stream.handover = Handover(stream, source=stream.attempts.active)
+        stream.handover = Handover(stream, source=stream.attempts.active, cause=self.leaving.cause(process))
         self._running[stream.handover] = None
         return stream.handover
 

@@ -1455,7 +1455,7 @@ class RouterMachine:
         # Stop the prefetch, and the stream's attempt on the leaving worker.
         self._cancel_handover(handover, "the stream has switched")
         self._handovers.record_switch(handover, successor.worker)
-        stream.begin_failover(handover.source.candidate.worker, Outcome.HANDED_OVER)
+        stream.begin_failover(handover.source.candidate.worker, Outcome.HANDED_OVER, handover.cause)
         self._end_attempt(stream, Outcome.HANDED_OVER, f"handed over to {successor.worker}", cancel=True)
         self._record_decision(stream)
         stream.failures.avoid_worker(handover.source.candidate.worker)
@@ -1538,14 +1538,16 @@ class RouterMachine:
 
 
 def _needs_last_record(state: RequestState, delivery: FinalDelivery) -> bool:
-    """Return whether a request that ends without a further attempt would otherwise seem to be running or complete.
+    """Return whether a request that ends without a further attempt needs a record of its end.
 
+    It would otherwise seem to be running or complete, or have no record at all if it has found no worker in time.
     The record of a shed request does not serve for that, because the views of running requests leave those out.
     """
     if state.request.prefetch:
         return False
     is_refusal = isinstance(delivery, ErrorDelivery) and delivery.refused  # The ingress tries another router.
-    return state.attempts.last is not None or (state.delivered > 0 and not is_refusal)
+    found_no_worker = isinstance(delivery, ErrorDelivery) and state.wait.waited_for_worker
+    return state.attempts.last is not None or ((state.delivered > 0 or found_no_worker) and not is_refusal)
 
 
 def _active_attempt(state: RequestState) -> Attempt:

@@ -294,6 +294,7 @@ class Handover:
 
     stream: RequestState
     source: Attempt  # The stream's attempt on the leaving worker.
+    cause: str  # From `LeavingWorkers.cause`.
     prefetch: RequestState = field(init=False, repr=False)  # The current prefetch.
     completed_prefetches: int = 0
     successor: WorkerProcess | None = None  # Where the latest completed prefetch ran.
@@ -430,10 +431,10 @@ class RequestState:
         self.attempts.last = attempt
         return attempt
 
-    def begin_failover(self, from_worker: str, reason: Outcome | None) -> None:
+    def begin_failover(self, from_worker: str, reason: Outcome | None, handover_cause: str = "") -> None:
         """Record an interruption. Further ones before the next token belong to the same failover."""
         if self.open_failover is None:
-            self.open_failover = Failover(from_worker, reason, resumed_at=self.delivered)
+            self.open_failover = Failover(from_worker, reason, resumed_at=self.delivered, handover_cause=handover_cause)
 
     def record_first_tokens(self, attempt: Attempt, delta: Delta, now_ms: float) -> None:
         """Deliver the active attempt's first tokens. From now on, `output` accepts its further tokens directly."""

@@ -83,6 +83,7 @@ def _add_failover(record: decisions_pb2.DecisionRecord, failover: Failover) -> N
         resumed_at=failover.resumed_at,
         to_worker=failover.to_worker,
         pause_ms=failover.pause_ms,
+        handover_cause=failover.handover_cause,
     )
     fill_proto(message.usage, failover.usage)
 

@@ -213,11 +213,18 @@ class LeavingWorkers:
     staying_workers: int = 0  # The number of workers that take requests.
     # A part of `unresponsive`, limited to variants with a staying worker.
     engine_expired: tuple[WorkerProcess, ...] = ()
+    slow: tuple[WorkerProcess, ...] = ()  # The part of `draining_or_slow` that is not draining.
 
     @property
     def processes(self) -> tuple[WorkerProcess, ...]:
         """All of them. The unresponsive ones come first, because their streams are stalled."""
         return tuple(dict.fromkeys(self.unresponsive + self.draining_or_slow))
+
+    def cause(self, process: WorkerProcess) -> str:
+        """Return why one of them is leaving, as `Failover.handover_cause` in decisions.proto."""
+        if process in self.unresponsive:
+            return "unresponsive"
+        return "slow" if process in self.slow else "draining"
 
     def __contains__(self, process: WorkerProcess | None) -> bool:
         return process in self.draining_or_slow or process in self.unresponsive
@@ -282,6 +289,7 @@ class Fleet:
             unresponsive=tuple(view.process for view in views if view.unresponsive),
             staying_workers=len(staying),
             engine_expired=tuple(view.process for view in expired),
+            slow=tuple(view.process for view in draining_or_slow if not (view.heartbeat.draining or view.unlisted)),
         )
 
     def workers_that_may_preempt(self, request: GenerationRequest, now_ms: float) -> set[str]:

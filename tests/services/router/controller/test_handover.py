@@ -38,6 +38,7 @@ from segue_router.controller.handovers import (
 )
 from segue_router.controller.machine import MAX_HANDOVERS_PER_EVENT
 from segue_router.controller.state import Phase
+from segue_router.decisions.records import to_record
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.fleet import LeavingWorkers
 from segue_router.routing.plan import ObstacleKind
@@ -407,3 +408,15 @@ def test_a_submission_cannot_pose_as_a_prefetch() -> None:
     driver.submit(GenerationRequest("r", "m", (1,), output_start=1, max_new_tokens=1, prefetch=True))
     final = driver.terminal
     assert isinstance(final, ErrorDelivery) and final.code is StatusCode.INVALID_ARGUMENT
+
+
+@pytest.mark.parametrize(
+    ("workers", "cause"),
+    [(DRAINING, "draining"), (replace(DRAINING, slow=(OLD,)), "slow"), (UNRESPONSIVE, "unresponsive")],
+)
+def test_the_record_says_why_a_stream_was_handed_over(workers: LeavingWorkers, cause: str) -> None:
+    driver = leaving(workers)
+    driver.prefetch()
+    driver.plan(READY)
+    record = to_record(driver.last(effects.RecordDecision).decision, router="router", decided_ms=1)
+    assert [failover.handover_cause for failover in record.failovers] == [cause]

@@ -49,6 +49,7 @@ def test_a_slow_worker_loses_its_streams_and_gets_no_request_until_it_has_recove
     site = Site(SLOW, HEALTHY, HEALTHY)
     assert site.run(seconds=600) == ["w0"]
     assert [process.worker for process in site.fleet.leaving().draining_or_slow] == ["w0"]
+    assert site.fleet.leaving().cause(site.fleet.views()["w0"].process) == "slow"
     assert "w0" not in site.ranked()
     assert site.to_measure == ["w0"]
 
