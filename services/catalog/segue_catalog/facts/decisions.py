@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from blake3 import blake3
 
 from segue.contracts.v1 import decisions_pb2
+from segue.request_ids import ids_that_find
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.errors import StoreError
 from segue.service.logs import get_logger
@@ -322,8 +323,8 @@ def _check_record(record: decisions_pb2.DecisionRecord) -> None:
 
 def _record_terms(record: decisions_pb2.DecisionRecord) -> set[str]:
     """Return each filter that selects the record, as `field=value`."""
-    terms = {f"request_id={record.request_id}", f"model={record.model}", f"worker={record.worker}"}
-    terms.add(f"shed={bool(record.shed_reason)}")
+    terms = {f"request_id={request_id}" for request_id in ids_that_find(record.request_id)}
+    terms |= {f"model={record.model}", f"worker={record.worker}", f"shed={bool(record.shed_reason)}"}
     if record.failovers:
         terms.add("failover=True")
     for attempt in record.attempts:

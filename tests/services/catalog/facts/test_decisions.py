@@ -66,6 +66,17 @@ async def test_record_is_returned_unchanged(catalog: RunningCatalog) -> None:
     await expect_error(catalog.stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id="unknown")), "NOT_FOUND")
 
 
+async def test_a_request_is_found_with_its_further_answers_and_their_slices(catalog: RunningCatalog) -> None:
+    request = "req-" + "a" * 32
+    ids = [request, f"{request}-r1", f"{request}-1", f"{request}-1-r1", "req-" + "b" * 32]
+    for index, request_id in enumerate(ids):
+        await append(catalog, decision(request_id, decided_ms=1_000 + index))
+    for wanted, expected in [(request, ids[:4]), (f"{request}-1", ids[2:4]), (f"{request}-r1", ids[1:2])]:
+        response = await catalog.stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id=wanted))
+        assert [record.request_id for record in response.records] == expected
+        assert await listed_ids(catalog, request_id=wanted) == expected[::-1]
+
+
 async def test_a_listing_can_select_or_leave_out_shed_requests(catalog: RunningCatalog) -> None:
     shed = decisions_pb2.DecisionRecord(request_id="shed", decided_ms=2_000, shed_reason="no room")
     await append(catalog, decision("served", decided_ms=1_000), shed)
