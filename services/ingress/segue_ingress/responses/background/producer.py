@@ -1,8 +1,8 @@
 """Generate the tokens that a background response still lacks, retrying for as long as its deadline allows.
 
 There is no client that could retry, so the producer repeats the call to the router after a temporary error. Each call
-continues after the tokens so far, and has its own `Progress`. The producer stores nothing itself: the run takes the
-tokens from `stored_form`.
+continues after the tokens so far, and has its own `Progress`. No call is made while the model has no worker. The
+producer stores nothing itself: the run takes the tokens from `stored_form`.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from dataclasses import replace
 
 from segue.contracts.v1.background_pb2 import Ending, Output
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue.request_ids import new_submission_id
 from segue.service.logs import get_logger
 from segue.token_ids import TokenIds
 from segue_ingress.errors import ApiError, internal_error, unavailable
-from segue_ingress.http.endpoint import new_request_id
 from segue_ingress.http.request_log import RequestRecord
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.serving_details import serving_details
@@ -38,6 +38,7 @@ _FINAL_CODES = ("cancelled", "prompt_quarantined")
 _TEMPORARY_STATUSES = (404, 429, 503, 504)
 _ONLY_CHOICE = 0  # A response has one choice, and this is its index.
 _MAX_ROUTER_LOSSES = 16  # Without a new token. A request that crashes routers must not do so until its deadline.
+_WORKER_POLL_S = 0.5
 
 log = get_logger(__name__)
 
@@ -156,7 +157,7 @@ class TokenProducer:
             error = failure
         except Exception as failure:
             log.error("background response failed", response_id=self._id, exc_info=failure)
-            error = internal_error(self._progress.request.request_id)
+            error = internal_error(job.request.request_id)
         finally:
             self._timeout = None
 
@@ -169,6 +170,7 @@ class TokenProducer:
             self._log_record.set_closed_by_client("cancelled")
         total_s = time.monotonic() - self._started_at
         details = serving_details(self._progress, self._transcript.format.spliced_tokens, self._ttft_s, total_s)
+        details["request_id"] = job.request.request_id  # The client knows no id of a single call.
         return make_ending(unix_ms(), details, cancelled=cancelled, error=error)
 
     async def _call_until_finished(self, router_losses: MutableMapping[str, int]) -> None:
@@ -182,6 +184,7 @@ class TokenProducer:
             tokens_before = self.token_count
             shared_prompt = SharedPrompt()  # It coordinates a prompt's choices, and a response has only one.
             try:
+                await self._wait_for_worker()
                 await self._api.router_client.generate(self._progress, self, shared_prompt, output.thinking)
             except ApiError as error:
                 if error.status not in _TEMPORARY_STATUSES or error.code in _FINAL_CODES:
@@ -205,14 +208,25 @@ class TokenProducer:
                 backoff_s = retry_delay_s(failures)
                 await asyncio.sleep(max(error.retry_after_s or 0, backoff_s))
 
+    async def _wait_for_worker(self) -> None:
+        """Wait until the catalog lists a worker of the model. A router would fail the call every minute meanwhile.
+
+        Raises:
+            ApiError: 404 or 503 if the model is not listed.
+        """
+        model = self._transcript.job.request.model
+        while not (await self._api.directory.find_listed(model)).has_workers:
+            self._last_error = unavailable(f"The model `{model}` has no worker.")
+            await asyncio.sleep(_WORKER_POLL_S)
+
     def _new_progress(self, fingerprint: str, weights_hash: str) -> Progress:
         """Prepare a call that continues after the transcript's tokens. The arguments name their variant."""
         job = self._transcript.job
         tenant = self._tenant
         request = GenerationRequest()
         request.CopyFrom(job.request)
-        # Routers and workers refuse an id that they may still be running for the previous call.
-        request.request_id = new_request_id()
+        # Routers and workers refuse an id that they may still be running for the previous call or the previous holder.
+        request.request_id = new_submission_id(job.request.request_id)
         request.tenant = tenant.id
         request.tenant_salt = tenant.salt
         progress = Progress(request, TokenIds.from_bytes(job.prompt))
