@@ -15,10 +15,11 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from segue.request_ids import new_response_id, request_id_of_response
 from segue_ingress.anthropic.routes import ROUTES as ANTHROPIC_ROUTES
 from segue_ingress.errors import ApiError
 from segue_ingress.http import web_pages
-from segue_ingress.http.endpoint import Endpoint, Exchange, JsonResponse, new_request_id
+from segue_ingress.http.endpoint import Endpoint, Exchange, JsonResponse
 from segue_ingress.http.request_log import RequestRecord
 from segue_ingress.http.routes import HttpRoute, openapi_document
 from segue_ingress.inference.context import ApiContext
@@ -135,7 +136,7 @@ def _refuse(
     api: ApiContext, request: Request, error: ApiError, headers: Mapping[str, str] | None = None
 ) -> responses.Response:
     """Log a request that reaches no route, and return its error in OpenAI's format."""
-    record = RequestRecord(request_id=new_request_id(), tenant=api.find_tenant(request))
+    record = RequestRecord(request_id=request_id_of_response(new_response_id()), tenant=api.find_tenant(request))
     record.set_error(error)
     if request.url.path != "/metrics":  # Scrapers that expect vLLM look for the metrics on this port.
         api.request_log.write(record)

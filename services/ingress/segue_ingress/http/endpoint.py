@@ -16,7 +16,6 @@ holds:
 from __future__ import annotations
 
 import asyncio
-import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
@@ -27,6 +26,7 @@ from opentelemetry.trace import Span, SpanKind, Status, StatusCode, format_trace
 from starlette.requests import Request
 from starlette.types import Receive, Scope, Send
 
+from segue.request_ids import new_response_id, request_id_of_response
 from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError, ClientDisconnectedError, internal_error, overloaded, unavailable
@@ -47,11 +47,6 @@ _INLINE_BODY_BYTES = 32 << 10  # Larger bodies are parsed off the event loop.
 _SCRATCH_COPIES = 2
 
 log = get_logger(__name__)
-
-
-def new_request_id() -> str:
-    """Return an id that is unique in the cluster. An id chosen by the client could collide, so none is accepted."""
-    return f"req-{uuid.uuid4().hex}"
 
 
 @dataclass(kw_only=True)
@@ -115,6 +110,7 @@ class Exchange:
     """One HTTP request, its response writer and the resources that it holds.
 
     Attributes:
+        response_id: The id of the response that it creates in the Responses API. `request_id` is derived from it.
         record: The facts for the request's log line.
         memory: The request's part of the ingress's memory budget.
         errors: The route's error format. A handler may replace it, if its error event depends on the stream so far.
@@ -125,8 +121,15 @@ class Exchange:
     """
 
     def __init__(
-        self, context: HttpContext, request: Request, send: Send, record: RequestRecord, errors: ErrorFormat
+        self,
+        context: HttpContext,
+        request: Request,
+        send: Send,
+        record: RequestRecord,
+        errors: ErrorFormat,
+        response_id: str,
     ) -> None:
+        self.response_id = response_id
         self.request_id = record.request_id
         self.record = record
         self.request = request
@@ -287,10 +290,11 @@ class Endpoint:
         request = Request(scope, receive)
         endpoint = f"{request.method} {self._route}"
         tenant = self._context.find_tenant(request)
-        record = RequestRecord(request_id=new_request_id(), tenant=tenant, endpoint=endpoint)
+        response_id = new_response_id()
+        record = RequestRecord(request_id=request_id_of_response(response_id), tenant=tenant, endpoint=endpoint)
         await self._context.pacer.wait(tenant.id if tenant else "")
 
-        exchange = Exchange(self._context, request, send, record, self._errors)
+        exchange = Exchange(self._context, request, send, record, self._errors, response_id)
         parent = telemetry.extract(request.headers.get("traceparent", ""), request.headers.get("tracestate", ""))
         attributes = {"http.route": self._route, "segue.request_id": exchange.request_id}
         with telemetry.span(endpoint, attributes, parent=parent, kind=SpanKind.SERVER) as span:

@@ -56,10 +56,6 @@ _BASE_BYTES = 512 << 10
 _BYTES_PER_USED_TOKEN = 32
 
 
-def new_response_id() -> str:
-    return f"resp_{secrets.token_hex(16)}"
-
-
 def new_item_id(item_type: str, response_id: str) -> str:
     """Return an id that contains the response's, so that an `item_reference` can be resolved without an index.
 

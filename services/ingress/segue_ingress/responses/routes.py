@@ -24,7 +24,7 @@ from segue_ingress.responses.background.reader import Reader
 from segue_ingress.responses.history import History, load_history
 from segue_ingress.responses.images import ItemImages
 from segue_ingress.responses.output import DONE, ResponseBuilder, new_response
-from segue_ingress.responses.records import Record, TenantRecords, new_response_id
+from segue_ingress.responses.records import Record, TenantRecords
 from segue_ingress.responses.request_fields import INCLUDE_LOGPROBS, ResponsesBody
 from segue_ingress.responses.truncation import fit_context
 from segue_ingress.tenants import Tenant
@@ -60,7 +60,7 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     """
     tenant, body = await api.authenticate_and_read(exchange, ResponsesBody, generates=True)
     records = TenantRecords.of(api, tenant, exchange.memory)
-    response_id = new_response_id()
+    response_id = exchange.response_id
 
     # Assemble the conversation. If the tenant's storage quota is full and the client does not rely on a stored
     # response, start again with `store` off instead of refusing the request.
@@ -171,7 +171,7 @@ async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonRespons
     model = await api.find_model(body.model, exchange)
     tokenize = partial(tokenize_input, api, exchange.memory, tenant, model, must_fit=body.truncation == "auto")
     records = TenantRecords.of(api, tenant, exchange.memory)
-    history = await load_history(records, body.previous_response_id, body.input_items, new_response_id())
+    history = await load_history(records, body.previous_response_id, body.input_items, exchange.response_id)
     await ItemImages(api, tenant, history.items, stored=False).resolve(exchange, body.model, counting=True)
 
     fitting = fit_context(api, exchange, body, history, tokenize=tokenize, prompt_of=lambda prompts: prompts[0])

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import grpc
 import pytest
 
 from segue.protocol.common import TaskStep
+from segue.request_ids import answer_id_of, to_request_id
 from segue.tunnel import CloseReason
 from segue_ingress.responses.background import producer, timing
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, text_of
@@ -25,6 +28,39 @@ async def test_a_temporary_error_is_retried_from_the_last_token(api: BackgroundA
     _, second = api.harness.router.calls
     assert (second.submit.delivered, second.submit.fingerprint) == (3, VARIANT) and second.id != first.id
     assert (first.submit.request.weights_hash, second.submit.request.weights_hash) == ("", WEIGHTS_HASH)
+
+
+async def test_every_submission_can_be_found_by_the_ids_that_the_client_sees(api: BackgroundApi) -> None:
+    api.stall_after("hel")
+    created = await api.post(background=True)
+    request_id = created.headers["x-request-id"]
+    calls = api.harness.router.calls
+    await until(lambda: calls, "the submission")
+    api.reply_with("hello")
+    calls[0].fail(Code.UNAVAILABLE, "not now", retry_after_ms=1)
+    response = await api.result(created.json()["id"])
+    assert [answer_id_of(call.id) for call in calls] == [request_id] * 2
+    seen = [response["id"], response["output"][0]["id"], response["segue"]["request_id"]]
+    assert set(map(to_request_id, seen)) == {request_id}
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_response_is_not_submitted_while_its_model_has_no_worker(cluster: Cluster, is_cancelled: bool) -> None:
+    cluster.catalog.without_workers = {"m"}
+    api = await cluster.add_ingress()
+    directory = api.harness.ingress.api.directory
+    with patch.object(producer, "_WORKER_POLL_S", 0.01):
+        response_id = await api.start()
+        with patch.object(directory, "find_listed", wraps=directory.find_listed) as find:
+            await until(lambda: find.call_count >= 3 or api.harness.router.calls, "the response waits")
+        assert not api.harness.router.calls
+        if is_cancelled:
+            assert (await api.cancel(response_id))["status"] == "cancelled"
+            return
+        cluster.catalog.without_workers = set()
+        await directory._refresh()
+        assert (await api.result(response_id))["status"] == "completed"
+    assert len(api.harness.router.calls) == 1
 
 
 async def test_every_submission_has_the_step_of_the_agents_task(api: BackgroundApi) -> None:
