@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import grpc
+from cachetools import TTLCache
 
 from segue.contracts.v1 import (
     catalog_pb2_grpc,
@@ -25,20 +26,24 @@ from segue.contracts.v1 import (
     router_pb2_grpc,
 )
 from segue.protocol.worker_messages import Pace
+from segue.request_ids import answer_id_of, to_request_id
 from segue.service.access import Role
 from segue.service.failover import FailoverChannel
 from segue_cli.connection import Target, describe_error
-from segue_cli.decisions.requests import SOURCES, Request, summarize_request
+from segue_cli.decisions.requests import SOURCES, Request, group_by_answer, summarize_request
 
 RPC_TIMEOUT_S = 5.0
 NO_CATALOG = "no catalog address was given: pass --catalog HOST:PORT to see cache hits, TTFT and routing decisions"
 
 _FINGERPRINT_DIGITS = 8
 _MAX_RECORDS = 200
+_MAX_PAGES = 8  # A page ends after 32 batches, and a quiet cluster has a batch for each record.
 _MAX_FAILOVER_RECORDS = 40  # A failover has about two.
 _MAX_RECORD_AGE_S = 3_600
 _CATALOG_INTERVAL_S = 3.0  # Listing decisions makes the catalog read from the bucket, so the answer is reused.
-_SEARCH_INTERVAL_S = 30.0  # A search for failovers can read a batch for each one.
+_SEARCH_INTERVAL_S = 30.0  # A search beyond the first page can read a batch for each record.
+_DEPARTURE_SHOWN_S = 300  # As long as a router reports a lost worker.
+_MAX_REMEMBERED_WORKERS = 10_000
 
 
 @dataclass(frozen=True)
@@ -50,7 +55,7 @@ class Worker:
             failed requests that then succeeded elsewhere, or has become slow), or `lost` (it has crashed or fallen
             silent in the last few minutes, and is not back).
         models: Served names, or shortened fingerprints while the names are unknown.
-        running: Accepted requests that are not waiting for a lane.
+        running: Accepted requests of clients that are not waiting for a lane.
         lanes: The most requests that it can run at once.
         waiting: Accepted requests that are waiting for a lane.
         queue_ms: The predicted wait before a new request's prefill starts.
@@ -87,11 +92,13 @@ class Fleet:
     Attributes:
         readiness: The state of the router's tunnel pool, such as `ready` or `degraded`.
         queued: The requests that wait in this router.
+        departed: The workers that were listed in the last few minutes, and have left without being lost.
     """
 
     readiness: str
     queued: int
     workers: list[Worker]
+    departed: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -143,9 +150,12 @@ class ClusterReader:
         self._traffic: Traffic | None = None
         self._traffic_error: str | None = NO_CATALOG
         self._catalog_read_expires_s = -math.inf  # By `time.monotonic`.
+        self._records: list[decisions_pb2.DecisionRecord] = []
         self._failover_records: list[decisions_pb2.DecisionRecord] = []
         self._next_search_s = -math.inf
         self._catalog_lock = asyncio.Lock()  # Several browser tabs share one read.
+
+        self._seen_workers: TTLCache[str, Worker] = TTLCache(_MAX_REMEMBERED_WORKERS, _DEPARTURE_SHOWN_S)
 
     async def overview(self) -> Overview:
         """Return the current state. A failed call becomes an error message in the result."""
@@ -160,15 +170,15 @@ class ClusterReader:
         except grpc.aio.AioRpcError as error:
             return replace(overview, fleet_error=describe_error(error, Role.ROUTER, self._router_target))
 
-    async def decisions(self, request_id: str) -> Sequence[decisions_pb2.DecisionRecord]:
-        """Return a request's decision records, oldest first. There are none until its router has written them.
+    async def decisions(self, any_id: str) -> Sequence[decisions_pb2.DecisionRecord]:
+        """Return the decision records of a request or a response, oldest first, or none if none is written yet.
 
         Raises:
             ConnectionError: If the catalog cannot be asked.
         """
         if self._catalog_target is None:
             raise ConnectionError(NO_CATALOG)
-        request = decisions_pb2.GetDecisionRequest(request_id=request_id)
+        request = decisions_pb2.GetDecisionRequest(request_id=to_request_id(any_id))
         try:
             return list((await self._catalog.GetDecision(request, timeout=RPC_TIMEOUT_S)).records)
         except grpc.aio.AioRpcError as error:
@@ -184,30 +194,54 @@ class ClusterReader:
         in_use = {endpoint.worker for endpoint in pool.endpoints if not endpoint.drained}
         drained = {endpoint.worker for endpoint in pool.endpoints} - in_use
         workers = summarize_workers(listing, drained, self._model_names)
-        return Fleet(readiness=pool.readiness, queued=listing.waiting, workers=workers)
+        # A router that has just started has no endpoint map, and lists no worker.
+        departed = self._find_departed(workers) if listing.revision else []
+        return Fleet(readiness=pool.readiness, queued=listing.waiting, workers=workers, departed=departed)
 
-    async def _search_failovers(self, from_ms: int) -> Sequence[decisions_pb2.DecisionRecord]:
-        """Look for failovers beyond the latest records, if that is due. After an error, the next search finds them."""
-        if time.monotonic() >= self._next_search_s:
+    def _find_departed(self, workers: Sequence[Worker]) -> list[str]:
+        """Remember the present workers, and return the value of `Fleet.departed`."""
+        present = {worker.name: worker for worker in workers}
+        with self._seen_workers.timer:  # This keeps entries from expiring during the loop.
+            self._seen_workers.update(present)
+            seen = self._seen_workers.values()
+            return sorted(worker.name for worker in seen if worker.name not in present and worker.state != "lost")
+
+    async def _list_records(
+        self, query: decisions_pb2.ListDecisionsRequest, max_pages: int
+    ) -> list[decisions_pb2.DecisionRecord]:
+        """Return up to about `query.page_size` records. A page can be short although further records match."""
+        records: list[decisions_pb2.DecisionRecord] = []
+        for _ in range(max_pages):
+            page = await self._catalog.ListDecisions(query, timeout=RPC_TIMEOUT_S)
+            records += page.records
+            if len(records) >= query.page_size or not page.next_page_token:
+                break
+            query.page_token = page.next_page_token
+        return records
+
+    async def _read_records(self, from_ms: int) -> None:
+        """Add the first page of records to the known ones. If a search is due, add further pages and the failovers."""
+        is_search = time.monotonic() >= self._next_search_s
+        query = decisions_pb2.ListDecisionsRequest(from_ms=from_ms, shed=False, page_size=_MAX_RECORDS)
+        found = await self._list_records(query, max_pages=_MAX_PAGES if is_search else 1)
+        self._records = _latest([*self._records, *found], from_ms, _MAX_RECORDS)
+        if is_search:
             self._next_search_s = time.monotonic() + _SEARCH_INTERVAL_S
             query = decisions_pb2.ListDecisionsRequest(from_ms=from_ms, failover=True, page_size=_MAX_FAILOVER_RECORDS)
-            with suppress(grpc.aio.AioRpcError):
-                return list((await self._catalog.ListDecisions(query, timeout=RPC_TIMEOUT_S)).records)
-        return []
+            with suppress(grpc.aio.AioRpcError):  # The next search finds them.
+                found += await self._list_records(query, _MAX_PAGES)
+        self._failover_records = keep_failovers([*self._failover_records, *self._records, *found], from_ms)
 
     async def _read_catalog(self, catalog: Target) -> None:
         """Read the model names and the latest decision records. An error is kept for as long as a result would be."""
         from_ms = round((time.time() - _MAX_RECORD_AGE_S) * 1_000)
-        query = decisions_pb2.ListDecisionsRequest(from_ms=from_ms, shed=False, page_size=_MAX_RECORDS)
         try:
             models = await self._catalog.ListModels(registration_pb2.ListModelsRequest(), timeout=RPC_TIMEOUT_S)
             self._model_names = {
                 fingerprint: served.name for served in models.names for fingerprint in served.fingerprints
             }
-            decisions = await self._catalog.ListDecisions(query, timeout=RPC_TIMEOUT_S)
-            found = [*await self._search_failovers(from_ms), *decisions.records]
-            self._failover_records = keep_failovers([*self._failover_records, *found], from_ms)
-            self._traffic = summarize_traffic(decisions.records, self._failover_records)
+            await self._read_records(from_ms)
+            self._traffic = summarize_traffic(self._records, self._failover_records)
             self._traffic_error = None
         except grpc.aio.AioRpcError as error:
             self._traffic = None
@@ -276,7 +310,7 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
         name=name,
         state=state,
         models=[model_names.get(fingerprint, fingerprint[:_FINGERPRINT_DIGITS]) for fingerprint in fingerprints],
-        running=load.active - load.waiting,  # `active` counts all accepted requests.
+        running=load.active - load.prefetches - load.waiting,
         lanes=heartbeat.lanes,
         waiting=load.waiting,
         queue_ms=load.queue_ms,
@@ -292,13 +326,21 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
 
 def keep_failovers(records: Sequence[decisions_pb2.DecisionRecord], from_ms: int) -> list[decisions_pb2.DecisionRecord]:
     """Return the latest records of the requests that have a failover, each once."""
-    moved = {record.request_id for record in records if record.failovers and not record.prefetch}
+    moved = {answer_id_of(record.request_id) for record in records if record.failovers and not record.prefetch}
+    of_moved = (record for record in records if answer_id_of(record.request_id) in moved)
+    return _latest(of_moved, from_ms, _MAX_FAILOVER_RECORDS)
+
+
+def _latest(
+    records: Iterable[decisions_pb2.DecisionRecord], from_ms: int, limit: int
+) -> list[decisions_pb2.DecisionRecord]:
+    """Return the latest `limit` distinct records since `from_ms`, oldest first."""
     kept = {
         (record.decided_ms, record.router, record.plan_id, record.elapsed_ms, record.request_id): record
         for record in records
-        if record.request_id in moved and record.decided_ms >= from_ms
+        if record.decided_ms >= from_ms
     }
-    return [kept[key] for key in sorted(kept)[-_MAX_FAILOVER_RECORDS:]]
+    return [kept[key] for key in sorted(kept)[-limit:]]
 
 
 def summarize_traffic(
@@ -331,10 +373,7 @@ def summarize_traffic(
 
 def _summarize_requests(records: Iterable[decisions_pb2.DecisionRecord]) -> list[Request]:
     """Summarize each request of these records, newest first."""
-    by_request = defaultdict(list)
-    for record in records:
-        by_request[record.request_id].append(record)
-    requests = map(summarize_request, by_request.values())
+    requests = map(summarize_request, group_by_answer(records))
     return sorted(requests, key=lambda request: request.decided_ms, reverse=True)
 
 

@@ -16,6 +16,7 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeEl
 from segue.secrets.definitions import KEYS_FILE
 from segue.service.settings_loader import SettingsError, given_values
 from segue_cli.connection import EXIT_INTERRUPTED, NO_API_KEY, Target, console
+from segue_cli.dashboard.link import lasting_link
 from segue_cli.discovery import LocalCluster, announce
 from segue_cli.embedded import ready_message
 from segue_cli.embedded.children import ChildFailedError
@@ -148,7 +149,8 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs, api_key: str | None, *, p
             logs.starting = False  # From now on, the processes' fatal errors are shown on the terminal as well.
             router = Target(cluster.router_target, operator_transport(spec.tls_dir))
             catalog = Target(cluster.catalog_target, operator_transport(spec.tls_dir))
-            dashboard = serve_dashboard(router, catalog, cluster.base_url, api_key=api_key or NO_API_KEY)
+            link = lasting_link(spec.state)
+            dashboard = serve_dashboard(router, catalog, cluster.base_url, api_key=api_key or NO_API_KEY, link=link)
             dashboard_link = await dashboard_stack.enter_async_context(dashboard)
             stranded_warning = await stranded_note(cluster)
 

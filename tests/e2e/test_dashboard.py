@@ -6,14 +6,12 @@ import asyncio
 import base64
 import json
 import re
-import shutil
 import signal
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from playwright.async_api import Locator, Page, async_playwright, expect
+from playwright.async_api import Locator, Page, expect
 
 from segue.contracts.v1 import router_pb2, worker_pb2, worker_pb2_grpc
 from segue.secrets.api_keys import generate_key
@@ -30,6 +28,8 @@ from tests.e2e.support import (
     run_segue,
     withhold,
 )
+from tests.e2e.test_up import segue_up
+from tests.support.browser import needs_chromium, open_page, send
 from tests.support.certificates import Pki
 from tests.support.deployment import Deployment
 from tests.support.keys import hashed
@@ -38,42 +38,10 @@ from tests.support.processes import start_process
 from tests.support.streams import RecordedStream, record_stream
 from tests.support.vision_models import picture
 
-CHROMIUM = shutil.which("chromium")
 HELD_AT = 20
 MARKUP = "<img src=x><b>bold</b>"
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not CHROMIUM, reason="unsupported here: chromium is not on PATH"),
-]
-
-
-@asynccontextmanager
-async def open_page() -> AsyncIterator[Page]:
-    """Yield a browser tab. An uncaught exception or a breach of the content security policy fails the test."""
-    errors: list[str] = []
-    expect.set_options(timeout=TIMEOUT_S * 1_000)
-    async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=CHROMIUM)
-        page = await browser.new_page(viewport={"width": 1_440, "height": 900})
-        page.set_default_timeout(TIMEOUT_S * 1_000)
-        page.on("pageerror", lambda error: errors.append(str(error)))
-        page.on("console", lambda line: errors.append(line.text) if "Content Security Policy" in line.text else None)
-        try:
-            yield page
-        finally:
-            print(errors, await page.locator("body").inner_text())
-            await browser.close()
-    assert not errors
-
-
-async def send(page: Page, text: str) -> Locator:
-    """Send a chat message, and return its turn once that has ended."""
-    turn = page.locator(".turn").nth(await page.locator(".turn").count())
-    await page.get_by_label("Message").fill(text)
-    await page.get_by_role("button", name="Send").click()
-    await expect(turn.locator(".receipt, .problem")).to_be_visible()
-    return turn
+pytestmark = [pytest.mark.slow, needs_chromium]
 
 
 async def route_only_to(page: Page, deployment: Deployment, name: str) -> None:
@@ -127,7 +95,6 @@ async def check_conversation_and_its_statistics(page: Page, deployment: Deployme
     await route_only_to(page, deployment, "worker-1")
     third = await send(page, "Go on.")
     restored, third_computed = await check_receipt(deployment, third)
-    # The page waits only a few seconds for a decision record, so click once the record exists.
     await third.get_by_role("button", name="Why this worker?").click()
     # The chunks are both on worker-0 and in the bucket, and measured costs decide between those tiers.
     assert re.search(r"[1-9][\d,]* restored \((peer|object)", await third.inner_text())
@@ -253,6 +220,35 @@ async def test_every_view_shows_a_failover(tmp_path: Path) -> None:
             listed = await run_segue(live, "decisions", "list", "--reason", "failover", "--json")
             outcomes = {(each["request_id"], each["outcome"]) for each in json.loads(listed.stdout)}
             assert outcomes == {(request_id, "running"), (request_id, "completed")}
+
+
+async def test_open_pages_recover_when_segue_up_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One page is that of `segue up` itself, and the other that of a `segue dashboard` which outlives it."""
+    monkeypatch.chdir(tmp_path)
+    async with AsyncExitStack() as stack:
+        pages = [await stack.enter_async_context(open_page())]
+        pages.append(await pages[0].context.browser.new_page())
+        async with segue_up("--workers", "1") as up:
+            await pages[0].goto((await up.wait_for_output(r"dashboard +(\S+)"))[1])
+            process = await stack.enter_async_context(start_process([*SEGUE, "dashboard"]))
+            await pages[1].goto((await asyncio.wait_for(process.stdout.readline(), TIMEOUT_S)).decode().split()[-1])
+            for page in pages:
+                await expect(page.locator("#figures")).to_contain_text("1 of 1")
+            await up.stop(signal.SIGINT)
+        await expect(pages[0].locator("#problems")).to_contain_text("recovers when `segue up` runs again")
+        await expect(pages[1].locator("#workers")).to_have_text("The router cannot be reached.")
+
+        async with segue_up("--workers", "1") as up:
+            for page in pages:
+                await expect(page.locator("#figures")).to_contain_text("1 of 1")
+                await expect(page.locator("#problems")).to_be_hidden()
+                await page.get_by_label("Max tokens").fill("4")
+                request_id = await (await send(page, "Hello.")).locator(".receipt").get_attribute("data-request")
+                await page.get_by_label("Request or response id").fill(f"chatcmpl-{request_id}")
+                await page.keyboard.press("Enter")
+            for page in pages:
+                await expect(page.locator("#decision")).to_contain_text("completed 1 attempt")
+            await up.stop(signal.SIGINT)
 
 
 @pytest.mark.long

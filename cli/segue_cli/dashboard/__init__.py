@@ -1,5 +1,5 @@
 """`segue dashboard`: one web page about a running cluster, served on loopback.
 
-`command` is the command, and `server` serves the page in `static` and its API. `explanation` puts a routing decision
-into words. The data comes from `segue_cli.overview`, as it does for `segue top`.
+`command` is the command, and `server` serves the page in `static` and its API. `link` has its port and token, and
+`explanation` puts a routing decision into words. The data comes from `segue_cli.overview`, as for `segue top`.
 """

@@ -24,7 +24,7 @@ def explain(record: decisions_pb2.DecisionRecord) -> list[str]:
     if record.shed_reason:
         return [f"The router shed the request: {record.shed_reason}."]
     if not record.attempts:
-        return ["The request ended while it waited for another attempt."]
+        return ["The request ended while it waited for a worker."]
     chosen = record.ranked[record.attempts[0].choice]
     sentences = [_reason(record, chosen)]
 
@@ -55,7 +55,7 @@ def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) 
         return f"{worker} got the first offer without a predicted TTFT."
     others = [candidate for candidate in record.ranked if candidate.worker != worker]
     if others and not any(map(has_prediction, others)):
-        return f"{worker} took over the stream from {others[0].worker}, which was draining."
+        return f"{worker} took over the stream from {others[0].worker} in a handover."
     if not others:
         return f"{worker} was the only worker that the router ranked."
 

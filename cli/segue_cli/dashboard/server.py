@@ -2,17 +2,21 @@
 
 The server calls the cluster with the user's certificate and API key, so it must answer only that user's own page:
 
-- Other users of the machine lack the random token, which is in the link and which every API call must present.
+- Other users of the machine lack the secret token, which is in the link and which every API call must present.
 - A web page that points its own DNS name at 127.0.0.1 sends that name as `Host`, and is refused.
 - Any other web page sends its `Origin`, and is refused.
+
+An open page goes on calling while the server is down, when anyone can listen on its port. It therefore never sends the
+token itself, but an HMAC of the header `x-nonce`, which is new at each start.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hmac
 import re
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -29,8 +33,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from segue.supervision import spawn
 from segue_cli.connection import NO_API_KEY, Target
 from segue_cli.dashboard.explanation import explain
+from segue_cli.dashboard.link import Link
 from segue_cli.decisions.records import to_json
-from segue_cli.decisions.requests import summarize_request
+from segue_cli.decisions.requests import group_by_answer, summarize_request
 from segue_cli.overview import RPC_TIMEOUT_S, ClusterReader, open_reader
 from segue_ingress.http.server import HttpServer
 
@@ -50,21 +55,21 @@ _API_TIMEOUT = httpx2.Timeout(600.0, connect=RPC_TIMEOUT_S)  # A long prefill on
 
 @asynccontextmanager
 async def serve_dashboard(
-    router: Target, catalog: Target | None, api_url: str | None, *, api_key: str = NO_API_KEY, port: int = 0
+    router: Target, catalog: Target | None, api_url: str | None, *, api_key: str = NO_API_KEY, link: Link | None = None
 ) -> AsyncIterator[str]:
-    """Serve the dashboard for the duration of the context, and yield its link.
+    """Serve the dashboard for the duration of the context, and yield its link as a URL.
 
     Args:
         router: The router that reports the workers and queues.
         catalog: Without a catalog, the page shows no requests.
         api_url: Base URL of the HTTP API, ending in `/v1`. Without it, the page has no chat.
         api_key: Used unless the user enters another key in the page.
-        port: The port on 127.0.0.1, or 0 for a free one.
+        link: By default, a free port and a new token.
 
     Raises:
         StartError: If the port is in use or the TLS files cannot be used.
     """
-    token = secrets.token_hex(16)
+    link = link or Link()
     # Reusing an idle connection would race with the ingress's keep-alive timeout.
     limits = httpx2.Limits(max_keepalive_connections=0)
     # Passing a transport makes the client ignore the proxy variables. Unlike `trust_env=False`, it keeps SSL_CERT_FILE.
@@ -73,13 +78,13 @@ async def serve_dashboard(
         open_reader(router, catalog) as reader,
         aclosing(httpx2.AsyncClient(timeout=_API_TIMEOUT, transport=transport)) as http,
     ):
-        app = _guard(_Api(reader, http, api_url, api_key).application(), token)
-        server = HttpServer(app, f"127.0.0.1:{port}", _MAX_REQUESTS, idle_timeout_s=_IDLE_TIMEOUT_S)
+        app = _guard(_Api(reader, http, api_url, api_key).application(), link.token)
+        server = HttpServer(app, f"127.0.0.1:{link.port}", _MAX_REQUESTS, idle_timeout_s=_IDLE_TIMEOUT_S)
         serving = spawn(server.run(), "dashboard")
         try:
             await server.wait_started()
-            # Browsers do not send a URL's fragment. The page reads the token from it, and sends it as a header.
-            yield f"http://{server.target}/#{token}"
+            # Browsers do not send a URL's fragment. The page reads the token from it.
+            yield f"http://{server.target}/#{link.token}"
         finally:
             server.stop()
             await http.aclose()  # This ends running chats, which the server would wait for.
@@ -122,9 +127,11 @@ class _Api:
             records = await self._reader.decisions(request_id)
         except ConnectionError as error:
             return _error(502, str(error))
-        summary = asdict(summarize_request(records)) if records else None
-        plans = [to_json(record) | {"explanation": explain(record)} for record in records]
-        return JSONResponse({"request": summary, "records": plans})
+        answers = []
+        for answer in group_by_answer(records):
+            plans = [to_json(record) | {"explanation": explain(record)} for record in answer]
+            answers.append({"request": asdict(summarize_request(answer)), "records": plans})
+        return JSONResponse({"answers": answers})
 
     async def _relay(self, request: Request) -> ASGIApp:
         """Pass a call on to the ingress, and stream its answer back. If the browser leaves, the call is cancelled."""
@@ -157,21 +164,23 @@ class _Api:
 
 def _guard(app: ASGIApp, token: str) -> ASGIApp:
     """Refuse requests that do not come from the user's own page, and add the security headers to every response."""
+    nonce = secrets.token_hex(16)
+    valid_tokens = (token, hmac.digest(token.encode(), nonce.encode(), "sha256").hex())
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
-                MutableHeaders(scope=message).update(_RESPONSE_HEADERS)
+                MutableHeaders(scope=message).update(_RESPONSE_HEADERS | {"x-nonce": nonce})
             await send(message)
 
-        refusal = _refusal(scope["path"], Headers(scope=scope), token)
+        refusal = _refusal(scope["path"], Headers(scope=scope), valid_tokens)
         handler = _error(403, refusal) if refusal else app
         await handler(scope, receive, send_with_headers)
 
     return guarded
 
 
-def _refusal(path: str, headers: Headers, token: str) -> str | None:
+def _refusal(path: str, headers: Headers, valid_tokens: Sequence[str]) -> str | None:
     """Return why a request is refused, or None if it is allowed. The static files need no token."""
     host = headers.get("host", "")
     origin = headers.get("origin")
@@ -179,7 +188,8 @@ def _refusal(path: str, headers: Headers, token: str) -> str | None:
         return f"host {host!r} is not allowed: open the dashboard at 127.0.0.1 or localhost"
     if origin not in (None, f"http://{host}"):
         return f"origin {origin!r} is not allowed: only the dashboard's own page may call it"
-    has_token = secrets.compare_digest(headers.get("x-token", "").encode(), token.encode())
+    given = headers.get("x-token", "").encode()
+    has_token = any(secrets.compare_digest(given, token.encode()) for token in valid_tokens)
     if path.startswith("/api/") and not has_token:
         return "this link is incomplete or out of date: open the one that `segue up` or `segue dashboard` printed"
     return None

@@ -13,9 +13,11 @@ from typing import Annotated, Any
 import typer
 
 from segue.contracts.v1 import decisions_pb2
+from segue.request_ids import to_request_id
 from segue_cli.connection import Connection, Target, fail, run
 from segue_cli.decisions import tables
 from segue_cli.decisions.records import parse_reason, parse_time, to_json
+from segue_cli.decisions.requests import group_by_answer
 from segue_cli.options import CATALOG, Json, connected
 from segue_cli.output import bar, print_json
 
@@ -69,7 +71,7 @@ def list_decisions(
     try:
         reason_filter = parse_reason(reason)
         query = decisions_pb2.ListDecisionsRequest(
-            request_id=request,
+            request_id=to_request_id(request),
             from_ms=parse_time(since, now_ms),
             until_ms=parse_time(until, now_ms),
             worker=worker,
@@ -105,7 +107,7 @@ def list_decisions(
 @connected(*CATALOG)
 def show(
     cluster: Connection,
-    request: Annotated[str, typer.Argument(metavar="REQUEST", help="The request's id.")],
+    request: Annotated[str, typer.Argument(metavar="REQUEST", help="The request's id, or its response's.")],
     plan: Plan = 0,
     as_json: Json = False,
 ) -> None:
@@ -114,17 +116,18 @@ def show(
     if as_json:
         print_json([to_json(record) for record in records])
         return
-    if not plan:
-        tables.print_request(records)
-    for record in records:
-        tables.print_decision(record)
+    for answer in group_by_answer(records):
+        if not plan:
+            tables.print_request(answer)
+        for record in answer:
+            tables.print_decision(record)
 
 
 def _request_records(target: Target, request: str, plan: int) -> list[decisions_pb2.DecisionRecord]:
     """Fetch the record of one plan, or all records if `plan` is 0. Exit with an error if there are none."""
 
     async def command(stub: Any) -> list[decisions_pb2.DecisionRecord]:
-        response = await stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id=request))
+        response = await stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id=to_request_id(request)))
         return list(response.records)
 
     records = run(target, command)

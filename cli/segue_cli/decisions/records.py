@@ -18,7 +18,7 @@ _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
 _FAILOVER_CAUSES = {
     "worker-lost": "{} was lost",
     "worker-retired": "{} shut down",
-    "handed-over": "{} handed the request over, because it was draining, slow or unresponsive",
+    "handed-over": "{} handed the request over",
     "route-dropped": "the connection to {} broke",
     "cancelled": "{} gave the request up",
     "router-lost": "the request lost its router",
@@ -76,13 +76,28 @@ def failover_reason(failover: decisions_pb2.Failover) -> str:
     return _OUTCOME_NAMES.get(failover.reason, "unknown") if failover.from_worker else "router-lost"
 
 
-def describe_failover(failover: decisions_pb2.Failover) -> str:
-    """Say in a few sentences why a request moved, where it continued, and what that cost."""
+def failover_pause_ms(failover: decisions_pb2.Failover) -> float | None:
+    """Return a failover's pause, or None after a lost router. The next router measures only from its own submission."""
+    return failover.pause_ms if failover.from_worker else None
+
+
+def describe_failover(failover: decisions_pb2.Failover, *, has_ended: bool) -> str:
+    """Say in a few sentences why a request moved, where it continued, and what that cost.
+
+    Args:
+        failover: As the request's latest record has it.
+        has_ended: Whether that record is of the request's end.
+    """
     cause = _FAILOVER_CAUSES.get(failover_reason(failover), "{} failed").format(failover.from_worker)
+    if failover.handover_cause:
+        cause += f", because it was {failover.handover_cause}"
     when = f"After {_tokens(failover.resumed_at)}" if failover.resumed_at else "Before the first token"
     if not failover.to_worker:
-        return f"{when}, {cause}. No token has followed."
-    continued = f"The request continued on {failover.to_worker} after a pause of {format_duration(failover.pause_ms)}"
+        sequel = "No token has followed" if has_ended else "The rest is recorded when the request ends"
+        return f"{when}, {cause}. {sequel}."
+    pause_ms = failover_pause_ms(failover)
+    pause = "that only the ingress's request log has" if pause_ms is None else f"of {format_duration(pause_ms)}"
+    continued = f"The request continued on {failover.to_worker} after a pause {pause}"
     restores = [
         f"{_tokens(part.tokens)} from {_RESTORE_PLACES.get(tier_name(part), 'a tier')}"
         for part in failover.usage.restored_by_tier
@@ -207,9 +222,10 @@ def _failover_to_json(failover: decisions_pb2.Failover) -> dict[str, Any]:
     return {
         "from_worker": failover.from_worker,
         "reason": failover_reason(failover),
+        "handover_cause": failover.handover_cause,
         "resumed_at": failover.resumed_at,
         "to_worker": failover.to_worker,
-        "pause_ms": failover.pause_ms,
+        "pause_ms": failover_pause_ms(failover),
         "restored_by_tier": {tier_name(part): part.tokens for part in failover.usage.restored_by_tier},
         "computed_tokens": failover.usage.computed_tokens,
     }

@@ -2,22 +2,30 @@
 
 A request has a record for each plan. Each slice of a long answer, and each router that takes the answer over, begins
 its own count of time and failovers. The time that a lost router had it is unknown here, and only the ingress's request
-log has that. An answer that the ingress has cut short, at a token limit or a thinking budget, continues under an id
-such as `ID-r1`, and thus as another request.
+log has that. The records of one answer can have several ids, such as `ID` and `ID-r1` (`segue.request_ids`).
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
-from segue_cli.decisions.records import describe_failover, failover_reason, request_outcome, tier_name
+from segue.request_ids import answer_id_of
+from segue_cli.decisions.records import (
+    describe_failover,
+    failover_pause_ms,
+    failover_reason,
+    request_outcome,
+    tier_name,
+)
 from segue_cli.output import tier_label
 
 SOURCES = ("device", "ram", "ssd", "peer", "object", "computed")
 """Where the KV cache of a token can come from: a tier, nearest first, or else a prefill."""
+
+_GOES_ON = (decisions_pb2.REQUEST_OUTCOME_RUNNING, decisions_pb2.REQUEST_OUTCOME_REFUSED)
 
 
 @dataclass(frozen=True)
@@ -27,15 +35,16 @@ class Failover:
     from_worker: str
     to_worker: str
     reason: str
-    pause_ms: float
+    pause_ms: float | None
     description: str
 
 
 @dataclass(frozen=True)
 class Request:
-    """What is recorded of a request so far.
+    """What is recorded of a request so far. Each further answer to a client's request counts as another.
 
     Attributes:
+        request_id: The `x-request-id`, with `-1`, `-2`, … appended for further answers.
         worker: The worker that delivered the first token, or else the last one that was tried.
         outcome: As `request_outcome` gives it for the latest record.
         error: Why it failed, or empty.
@@ -44,9 +53,13 @@ class Request:
             the prompt's, and those that were restored or computed again in a failover.
         measured_ttft_ms: Time from the router's offer to the answer's first token, so without the wait in the router.
         total_ms: The time that routers have had the request. Like the pause, it is None if no record has it.
+        longest_pause_ms: It is also None if a router was lost, because that pause is in no record.
+        is_partial: Whether the records lack the request's beginning, its end, or the time between two submissions. The
+            attempts, the total time and the longest pause are then lower bounds.
     """
 
     request_id: str
+    model: str
     decided_ms: int
     worker: str
     outcome: str
@@ -59,10 +72,19 @@ class Request:
     measured_ttft_ms: float | None
     total_ms: float | None
     longest_pause_ms: float | None
+    is_partial: bool
+
+
+def group_by_answer(records: Iterable[decisions_pb2.DecisionRecord]) -> list[list[decisions_pb2.DecisionRecord]]:
+    """Return the records of each answer. Both the answers and their records keep their order."""
+    groups = defaultdict(list)
+    for record in records:
+        groups[answer_id_of(record.request_id)].append(record)
+    return list(groups.values())
 
 
 def summarize_request(records: Iterable[decisions_pb2.DecisionRecord]) -> Request:
-    """Summarize one or more records of the same request."""
+    """Summarize one or more records of the same answer."""
     ordered = sorted(records, key=lambda record: (record.decided_ms, record.plan_id, record.elapsed_ms))
     first = ordered[0]
     last = ordered[-1]
@@ -97,20 +119,24 @@ def summarize_request(records: Iterable[decisions_pb2.DecisionRecord]) -> Reques
 
     # A request that was shed after a decline also has an ordinary last record.
     last = next((record for record in ordered if record.shed_reason), last)
+    has_ended = last.outcome not in _GOES_ON
+    lost_a_router = any(failover_pause_ms(failover) is None for failover in failovers)
     return Request(
-        request_id=first.request_id,
+        request_id=answer_id_of(first.request_id),
+        model=first.model,
         decided_ms=first.decided_ms,
         worker=worker,
         outcome=request_outcome(last),
         error=last.shed_reason or last.error,
         attempts=attempts,
-        failovers=[_summarize_failover(failover) for failover in failovers],
+        failovers=[_summarize_failover(failover, has_ended=has_ended) for failover in failovers],
         prompt_tokens=first.prompt_tokens,
         tokens={source: tokens[source] for source in SOURCES if tokens[source]},
         predicted_ttft_ms=predicted_ttft_ms,
         measured_ttft_ms=measured_ttft_ms,
         total_ms=_total_ms(timed) if timed else None,
-        longest_pause_ms=max(pauses_ms, default=None),
+        longest_pause_ms=None if lost_a_router else max(pauses_ms, default=None),
+        is_partial=not has_ended or lost_a_router or first.resumed_at > 0 or first.request_id != last.request_id,
     )
 
 
@@ -150,13 +176,13 @@ def _merge_failovers(records: Sequence[decisions_pb2.DecisionRecord]) -> list[de
     return [failover for failover in merged.values() if failover.to_worker or not is_complete]
 
 
-def _summarize_failover(failover: decisions_pb2.Failover) -> Failover:
+def _summarize_failover(failover: decisions_pb2.Failover, *, has_ended: bool) -> Failover:
     return Failover(
         from_worker=failover.from_worker,
         to_worker=failover.to_worker,
         reason=failover_reason(failover),
-        pause_ms=failover.pause_ms,
-        description=describe_failover(failover),
+        pause_ms=failover_pause_ms(failover),
+        description=describe_failover(failover, has_ended=has_ended),
     )
 
 

@@ -8,8 +8,10 @@ from rich.console import Console
 from rich.table import Table
 
 from segue.contracts.v1 import decisions_pb2
+from segue.request_ids import answer_id_of
 from segue_cli.decisions.records import (
     decline_name,
+    failover_pause_ms,
     failover_reason,
     format_duration,
     format_time,
@@ -30,7 +32,7 @@ def print_list(records: Iterable[decisions_pb2.DecisionRecord]) -> None:
     """Print a row per decision, with its last attempt and the request's times so far."""
     table = _table(["request\n  decided", "worker\noutcome"], ["tier\ncached/input", "TTFT ms\npredicted"])
     for record in records:
-        request = f"{record.request_id}\n  {format_time(record.decided_ms)}"
+        request = f"{answer_id_of(record.request_id)}\n  {format_time(record.decided_ms)}"
         if record.outcome and not record.shed_reason:
             request += f"\n  {_times(record)}"
         if not record.attempts:
@@ -55,6 +57,8 @@ def print_list(records: Iterable[decisions_pb2.DecisionRecord]) -> None:
 
 
 def _times(record: decisions_pb2.DecisionRecord) -> str:
+    if any(failover_pause_ms(failover) is None for failover in record.failovers):
+        return f"{format_duration(record.elapsed_ms)} on this router"
     return f"total {format_duration(record.elapsed_ms)}, pause {format_duration(record.longest_pause_ms)}"
 
 
@@ -64,10 +68,11 @@ def print_request(records: Sequence[decisions_pb2.DecisionRecord]) -> None:
     table = _table(text_columns=["", ""], value_columns=[])
     table.show_header = False
     table.add_row("outcome", f"{request.outcome}: {request.error}" if request.error else request.outcome)
-    table.add_row("attempts", str(request.attempts))
-    if request.total_ms is not None and request.longest_pause_ms is not None:
-        table.add_row("total time", format_duration(request.total_ms))
-        table.add_row("longest pause", format_duration(request.longest_pause_ms))
+    bound = "at least " if request.is_partial else ""
+    table.add_row("attempts", f"{bound}{request.attempts}")
+    for label, time_ms in (("total time", request.total_ms), ("longest pause", request.longest_pause_ms)):
+        if time_ms is not None:
+            table.add_row(label, bound + format_duration(time_ms))
     for failover in request.failovers:
         table.add_row("failover", failover.description)
     _console().print(table, "")
@@ -105,7 +110,7 @@ def _summary(record: decisions_pb2.DecisionRecord) -> Table:
         table.add_row("shed", record.shed_reason)
         return table
     if not record.attempts:
-        table.add_row(request_outcome(record), "while it waited for another attempt")
+        table.add_row(request_outcome(record), "while it waited for a worker")
         return table
     table.add_row("catalog", f"revision {record.facts_revision}" if record.facts_revision else "cached entries only")
     if record.avoid:

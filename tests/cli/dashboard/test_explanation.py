@@ -27,7 +27,7 @@ def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> decisions
         (decision([50]), "w0 was the only worker"),
         (decision([50], pruned=[{"reason": "not-preferred", "count": 1}]), "w0 had just computed this input"),
         (decision([900, 50], avoid=["w1"]), "w0 was chosen because w1 had just failed this request or was held"),
-        (decision([50, 0], avoid=["w1"]), "w0 took over the stream from w1, which was draining."),
+        (decision([50, 0], avoid=["w1"]), "w0 took over the stream from w1 in a handover."),
         (decision([0, 0]), "w0 got the first offer without a predicted TTFT."),
         (decision([50, 900], choice=1), "w1 was chosen because w0 could no longer take the offer"),
         (decision([50, 400, 0]), "w0 had the lowest score: 50 ms against 400 ms on w1."),

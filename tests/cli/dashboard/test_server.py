@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 import tomllib
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
@@ -13,6 +14,7 @@ from typer.testing import CliRunner
 
 from segue_cli.__main__ import app
 from segue_cli.connection import Target
+from segue_cli.dashboard.link import Link
 from segue_cli.dashboard.server import serve_dashboard
 from tests.support.paths import REPO_ROOT
 
@@ -44,6 +46,18 @@ async def test_only_the_users_own_page_is_served() -> None:
         assert (await http.post("/api/chat/completions", headers={"x-token": ""})).status_code == 403
         page = await http.get("/", headers={"host": "localhost:9", "origin": "http://localhost:9", "x-token": ""})
         assert page.is_success and "default-src 'self'" in page.headers["content-security-policy"]
+
+
+async def test_the_header_that_a_page_sends_is_worthless_after_a_restart() -> None:
+    link = Link()
+    headers = []
+    async with httpx2.AsyncClient(trust_env=False, timeout=60) as http:
+        for expected in ([200], [403, 200]):
+            async with serve_dashboard(Target(NOWHERE), None, None, link=link) as address:
+                url = address.split("#")[0] + "api/overview"
+                nonce = (await http.get(url)).headers["x-nonce"]
+                headers.append({"x-token": hmac.digest(link.token.encode(), nonce.encode(), "sha256").hex()})
+                assert [(await http.get(url, headers=each)).status_code for each in headers] == expected
 
 
 async def test_errors_name_the_unreachable_service() -> None:

@@ -5,15 +5,20 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import json
+import math
 import time
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from typer.testing import CliRunner
 
 from segue.contracts.v1 import decisions_pb2
+from segue.request_ids import new_response_id, request_id_of_response
+from segue_cli.connection import Target
 from segue_cli.decisions.app import app
+from segue_cli.overview import open_reader
 from tests.cli.decisions.support import random_record, shed_record
 from tests.services.catalog.support.server import RunningCatalog
 
@@ -88,6 +93,44 @@ async def test_show_prints_every_term_of_every_candidate(cli: Cli, records: list
     assert "→1" in text and "→2" in text and "revision 5" in text
     assert "missing" in await cli.text("show missing", exit_code=1)
     assert "no plan 7" in await cli.text("show r0 --plan 7", exit_code=1)
+
+
+async def test_any_id_that_a_client_sees_finds_all_its_answers_and_slices(cli: Cli, catalog: RunningCatalog) -> None:
+    response_id = new_response_id()
+    request_id = request_id_of_response(response_id)
+    ids = [request_id, f"{request_id}-r1", f"{request_id}-1"]
+    stored = [random_record(seed) for seed in range(len(ids))]
+    for index, record in enumerate(stored):
+        record.request_id = ids[index]
+        record.decided_ms = NOW_MS + index
+    await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=stored))
+
+    async with open_reader(Target("127.0.0.1:1"), Target(catalog.target)) as reader:
+        for seen in (request_id, response_id, f"chatcmpl-{request_id}", request_id.replace("req-", "msg_")):
+            assert [record["request_id"] for record in await cli.json(f"show {seen}")] == ids
+            assert await cli.listed(f"--request {seen}") == ids[::-1]
+            assert await reader.decisions(seen) == stored
+    assert (await cli.text(f"show {response_id}")).count("outcome ") == 2
+
+
+async def test_the_overview_lists_the_requests_of_more_batches_than_fit_a_page(catalog: RunningCatalog) -> None:
+    async def append(seed: int) -> None:
+        record = random_record(seed)
+        record.decided_ms = NOW_MS + seed
+        await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=[record]))
+
+    for seed in range(41):
+        await append(seed)
+    async with open_reader(Target("127.0.0.1:1"), Target(catalog.target)) as reader:
+        assert len((await reader.overview()).traffic.requests) == 41
+
+        # Between two searches, a refresh reads one page.
+        await append(41)
+        reader._catalog_read_expires_s = -math.inf
+        reader._next_search_s = math.inf
+        with patch.object(catalog.store, "read", wraps=catalog.store.read) as read:
+            assert len((await reader.overview()).traffic.requests) == 42
+        assert read.call_count == 32
 
 
 async def test_a_shed_request_is_listed_and_shown_with_its_step(

@@ -12,6 +12,7 @@ from segue.protocol.router_messages import Submission
 from segue.protocol.worker_messages import Result
 from segue_cli.dashboard.explanation import explain
 from segue_cli.decisions import tables
+from segue_cli.decisions.records import describe_failover
 from segue_cli.decisions.requests import summarize_request
 from segue_cli.overview import keep_failovers, summarize_traffic
 from segue_router.controller import effects, events
@@ -55,7 +56,9 @@ def test_a_failover_lasts_from_the_last_token_to_the_next_and_counts_its_restore
     driver = streaming()
     driver.now = 1_000
     driver.lose()
-    assert summarize_request(records_of(driver)).outcome == "running"
+    so_far = summarize_request(records_of(driver))
+    assert (so_far.outcome, so_far.is_partial) == ("running", True)
+    assert so_far.failovers[0].description.endswith("w0 was lost. The rest is recorded when the request ends.")
     driver.plan(candidate_on("w1"), candidate_on("w2"))
     driver.decline(DeclineReason.QUEUE_FULL)
     driver.now = 2_630
@@ -67,6 +70,7 @@ def test_a_failover_lasts_from_the_last_token_to_the_next_and_counts_its_restore
 
     summary = summarize_request(records_of(driver))
     assert (summary.outcome, summary.attempts, summary.worker) == ("completed", 3, "w0")
+    assert not summary.is_partial
     assert (summary.measured_ttft_ms, summary.longest_pause_ms, summary.total_ms) == (100, 2_500, 2_630)
     assert summary.tokens == {"object": 3, "computed": 3 + 1}
     assert [failover.description for failover in summary.failovers] == [
@@ -92,8 +96,8 @@ def test_a_request_that_fails_while_it_waits_for_a_worker_says_so(capsys: pytest
     # The last record has no attempts.
     tables.print_list(records)
     tables.print_decision(records[-1])
-    assert "failed while it waited for another attempt" in " ".join(capsys.readouterr().out.split())
-    assert explain(records[-1]) == ["The request ended while it waited for another attempt."]
+    assert "failed while it waited for a worker" in " ".join(capsys.readouterr().out.split())
+    assert explain(records[-1]) == ["The request ended while it waited for a worker."]
     assert summarize_request(records[-1:]).outcome == "failed"
 
 
@@ -128,7 +132,7 @@ def test_a_worker_that_is_lost_after_the_last_token_causes_no_failover() -> None
     assert (summary.outcome, summary.failovers) == ("completed", [])
 
 
-def test_a_stream_from_a_lost_router_is_a_failover_without_a_ttft() -> None:
+def test_a_stream_from_a_lost_router_has_neither_a_ttft_nor_a_pause(capsys: pytest.CaptureFixture[str]) -> None:
     driver = Driver()
     driver.submit(replace(REQUEST, output_start=1, interrupted=True), delivered=2, fingerprint="f")
     driver.plan(candidate_on("w1"))
@@ -137,6 +141,52 @@ def test_a_stream_from_a_lost_router_is_a_failover_without_a_ttft() -> None:
     summary = summarize_request(records_of(driver))
     assert (summary.worker, summary.measured_ttft_ms) == ("w1", None)
     assert [(each.reason, each.to_worker) for each in summary.failovers] == [("router-lost", "w1")]
+    # This router knows only the end of the pause.
+    assert (summary.longest_pause_ms, summary.failovers[0].pause_ms, summary.is_partial) == (None, None, True)
+    tables.print_request(records_of(driver))
+    tables.print_list(records_of(driver))
+    text = " ".join(capsys.readouterr().out.split())
+    assert "attempts at least 1" in text and text.count("pause") == 1 and "a pause that only the ingress's" in text
+
+
+@pytest.mark.parametrize(("cause", "ending"), [("slow", "over, because it was slow."), ("", "over.")])
+def test_a_handover_names_its_cause_if_the_record_has_it(cause: str, ending: str) -> None:
+    reason = decisions_pb2.ATTEMPT_OUTCOME_HANDED_OVER
+    failover = decisions_pb2.Failover(from_worker="w0", reason=reason, handover_cause=cause)
+    assert f"w0 handed the request {ending}" in describe_failover(failover, has_ended=True)
+
+
+def test_a_new_request_that_finds_no_worker_is_listed() -> None:
+    driver = Driver()
+    driver.submit(REQUEST)
+    driver.plan(obstacle=ObstacleKind.NO_WORKER, max_wait_ms=0)
+    (summary,) = summarize_traffic(records_of(driver)).requests
+    assert (summary.outcome, summary.attempts, summary.model) == ("failed", 0, REQUEST.model)
+    assert summary.error.startswith("UNAVAILABLE: no worker can be reached")
+
+
+def test_the_slices_of_an_answer_are_one_request_and_a_further_answer_is_another() -> None:
+    request_id = "req-" + "a" * 32
+    driver = streaming()
+    driver.feed(events.RequestCancelled("r", submission_id=1))
+    (first_slice,) = records_of(driver)
+    driver = Driver()
+    driver.now = 1_000
+    driver.submit(replace(REQUEST, output_start=1), delivered=2, fingerprint="f")
+    driver.plan(candidate_on("w0"))
+    driver.delta(tokens=[7])
+    driver.result(generated=1)
+    (second_slice,) = records_of(driver)
+    further = random_record(0)
+    further.outcome = decisions_pb2.REQUEST_OUTCOME_COMPLETED
+    for record, suffix in ((first_slice, ""), (second_slice, "-r1"), (further, "-1")):
+        record.request_id = request_id + suffix
+
+    requests = summarize_traffic([second_slice, further, first_slice]).requests
+    assert {each.request_id: (each.outcome, each.measured_ttft_ms, each.is_partial) for each in requests} == {
+        request_id: ("completed", 100, True),  # No router had it between the slices.
+        f"{request_id}-1": ("completed", 11, False),
+    }
 
 
 @pytest.mark.parametrize("delivered", [0, 1])

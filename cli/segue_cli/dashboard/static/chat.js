@@ -7,13 +7,16 @@ import { showDecision } from "./decision.js";
 const TEMPERATURE = 0.2;
 const MODELS_REFRESH_MS = 5000;
 const NEAR_END_PIXELS = 40;
+const NO_MODEL = "No model is served yet, or this API key may use none. Wait for a worker, or enter another key.";
+const NO_KILL = "/kill works only in `segue chat`. Run it in a terminal, and this page shows the failover.";
 
 let history = []; // The messages of the completed turns, as the API takes them.
 let pasted = []; // The images of the next message, as data URLs.
 let apiKey = ""; // A key that the user enters is kept only here.
 let running = null; // The AbortController of the turn in progress.
+let needsKey = false; // Whether the API has refused the key.
 
-/** Connect the controls, and then keep asking for the list of models while none is known. This never returns. */
+/** Connect the controls, and then keep asking for the list of models while none can be used. This never returns. */
 export async function startChat() {
   newChat();
   byId("new-chat").onclick = newChat;
@@ -23,7 +26,8 @@ export async function startChat() {
     const text = byId("message").value.trim();
     const canSend = !running && !byId("send").disabled;
     const hasContent = text || pasted.length;
-    if (canSend && hasContent) runTurn(text, pasted);
+    if (text === "/new" || text === "/kill") runCommand(text);
+    else if (canSend && hasContent) runTurn(text, pasted);
   };
   byId("message").onpaste = pasteImages;
   byId("message").onkeydown = (event) => {
@@ -39,9 +43,7 @@ export async function startChat() {
 
   while (true) {
     // Without a valid key, asking again would only add to the ingress's count of refused requests.
-    const needsKey = !byId("key-form").hidden;
-    const hasModel = Boolean(byId("model").value);
-    if (!document.hidden && !needsKey && !hasModel) await loadModels();
+    if (!document.hidden && !needsKey && byId("send").disabled) await loadModels();
     await sleep(MODELS_REFRESH_MS);
   }
 }
@@ -51,6 +53,19 @@ function newChat() {
   history = [];
   setPasted([]);
   byId("turns").replaceChildren(empty("Send two messages. The second turn reuses the KV cache of the first."));
+}
+
+/** Handle a command of `segue chat`, which must not go to the model. */
+function runCommand(command) {
+  byId("message").value = "";
+  if (command === "/new") newChat();
+  else appendAndFollow(byId("turns"), html("div", { class: "turn" }, problem(NO_KILL)));
+}
+
+/** Hide or show a control. If that hides the focused element, the message box takes the focus. */
+function setHidden(id, isHidden) {
+  if (isHidden && byId(id).contains(document.activeElement)) byId("message").focus();
+  byId(id).hidden = isHidden;
 }
 
 function pasteImages(event) {
@@ -72,7 +87,10 @@ function setPasted(urls) {
   pasted = urls;
   const button = { type: "button", title: "Remove this image", "aria-label": "Remove this image" };
   const preview = (url, index) => {
-    const onclick = () => setPasted(urls.filter((_, other) => other !== index));
+    const onclick = () => {
+      byId("message").focus();
+      setPasted(urls.filter((_, other) => other !== index));
+    };
     return html("button", { ...button, onclick }, picture(url));
   };
   byId("pasted").replaceChildren(...urls.map(preview));
@@ -83,7 +101,7 @@ async function loadModels() {
   let failure = null;
   try {
     const { data } = await (await call("models", { headers: { "x-api-key": apiKey } })).json();
-    if (!data.length) throw new Error("No model is served yet. Wait until a worker is ready.");
+    if (!data.length) throw new Error(NO_MODEL);
     const current = byId("model").value;
     const options = data.map(({ id }) => Object.assign(new Option(id, id), { selected: id === current }));
     byId("model").replaceChildren(...options);
@@ -91,12 +109,13 @@ async function loadModels() {
     failure = error;
   }
 
-  const needsKey = failure?.status === 401;
+  needsKey = failure?.status === 401;
   const keyProblem = apiKey ? "The API refused this key (401)." : "The API needs a valid key (401). Enter one here.";
-  byId("chat-problem").textContent = needsKey ? keyProblem : failure?.message;
+  const text = needsKey ? keyProblem : (failure?.message ?? "");
+  if (byId("chat-problem").textContent !== text) byId("chat-problem").textContent = text; // Each change is an alert.
   byId("chat-problem").hidden = !failure;
-  byId("key-form").hidden = !needsKey;
-  byId("model").hidden = Boolean(failure);
+  setHidden("key-form", !needsKey && failure?.message !== NO_MODEL);
+  setHidden("model", Boolean(failure));
   byId("send").disabled = Boolean(failure);
 }
 
@@ -118,8 +137,9 @@ async function runTurn(text, images) {
 
   setRunning(new AbortController());
   try {
-    const served = await streamAnswer(messages, (piece) => appendAndFollow(answer, piece));
+    const { served, isCut } = await streamAnswer(messages, (piece) => appendAndFollow(answer, piece));
     history = [...messages, { role: "assistant", content: answer.textContent }];
+    if (isCut) appendAndFollow(turn, html("p", { class: "warning" }, "The answer was cut at its token limit."));
     appendAndFollow(turn, cacheSummary(served));
   } catch (error) {
     const reason = running.signal.aborted ? "Stopped" : error.message.replace(/\.$/, "");
@@ -129,7 +149,7 @@ async function runTurn(text, images) {
       byId("message").value ||= text;
       if (!pasted.length) setPasted(images);
     }
-    if (error.status === 401) loadModels();
+    if (error.status === 401 || error.status === 404) loadModels(); // The key or the served models have changed.
   } finally {
     turn.removeAttribute("aria-busy");
     setRunning(null);
@@ -138,8 +158,8 @@ async function runTurn(text, images) {
 
 function setRunning(controller) {
   running = controller;
-  byId("send").hidden = Boolean(running);
-  byId("stop").hidden = !running;
+  setHidden("send", Boolean(running));
+  setHidden("stop", !running);
 }
 
 /** Append a child, and keep the end of the chat in view unless the user has scrolled up. */
@@ -151,7 +171,7 @@ function appendAndFollow(parent, child) {
   if (wasAtEnd || isNewTurn) turns.scrollTop = turns.scrollHeight;
 }
 
-/** Pass each piece of the answer to `onText`, and return the response's `segue` object (docs/api.md). */
+/** Pass each piece of the answer to `onText`. Return its `segue` object (docs/api.md), and whether a limit cut it. */
 async function streamAnswer(messages, onText) {
   const body = JSON.stringify({
     model: byId("model").value,
@@ -166,6 +186,7 @@ async function streamAnswer(messages, onText) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
 
   let served = null;
+  let isCut = false;
   let unfinished = ""; // A read can end in the middle of a line of the server-sent events.
   for (let read = await reader.read(); !read.done; read = await reader.read()) {
     const lines = (unfinished + read.value).split("\n");
@@ -175,10 +196,11 @@ async function streamAnswer(messages, onText) {
       if (chunk.error) throw new Error(chunk.error.message);
       if (chunk.choices[0]?.delta.content) onText(chunk.choices[0].delta.content);
       served = chunk.segue ?? served;
+      isCut ||= chunk.choices[0]?.finish_reason === "length";
     }
   }
   if (!served) throw new Error("The stream ended before the answer was complete.");
-  return served;
+  return { served, isCut };
 }
 
 /** Show where the prompt's KV cache came from. The API's `cached_tokens` includes the restored ones. */
@@ -187,6 +209,7 @@ function cacheSummary(served) {
   const onDevice = served.cached_tokens - served.restored_tokens;
   const restoredFrom = served.restored_tokens ? ` (${tiers.map(([tier]) => tier).join(", ")})` : "";
   const restoredColor = served.restored_tokens ? served.tier : "ram";
+  const fromOfferMs = served.attempt_details?.[0].ttft_ms; // The other panels show this TTFT.
   const why = { class: "link", onclick: () => showDecision(served.request_id) };
   return html(
     "div",
@@ -202,8 +225,9 @@ function cacheSummary(served) {
     html(
       "p",
       { class: "muted spread" },
-      `${served.workers?.join(" → ") ?? "unknown worker"} · TTFT ${duration(served.ttft_ms)}`,
+      served.workers?.join(" → ") ?? "unknown worker",
       html("button", why, "Why this worker?"),
     ),
+    html("p", { class: "muted" }, `TTFT ${duration(fromOfferMs)} from the offer, ${duration(served.ttft_ms)} at the ingress`),
   );
 }

@@ -2,11 +2,12 @@
 // The records have the form that `to_json` in decisions/records.py gives them, plus an `explanation`.
 
 import {
-  SOURCES, badge, bar, byId, call, clock, count, duration, empty, html, legend, longDuration, problem, sleep, table,
+  SOURCES, badge, bar, bounded, byId, call, clock, count, duration, empty, html, legend, longDuration, problem, sleep,
+  table,
 } from "./common.js";
 
-const RETRY_MS = 2000;
-const TRIES = 8; // By default, a router writes a record within 5 s of the request's end.
+const MIN_REFRESH_MS = 2000;
+const MAX_REFRESH_MS = 30_000;
 const TIERS = { ...SOURCES, gpu: SOURCES.device, inflight: "Running prefill" };
 // The parts of a TTFT, by their color class in style.css.
 const PHASES = { wait: "queue or load", restore: "restore", prefill: "prefill", first: "first step" };
@@ -28,44 +29,65 @@ export function markChosen() {
   }
 }
 
-/** Load and show a request's decision records. A later call takes the panel over. */
-export async function showDecision(requestId) {
-  const thisCall = { requestId };
+/**
+ * Show the decision records of a request or a response, until a later call takes the panel over.
+ *
+ * A further record can always follow, as after a failover or a slice. So this goes on asking, but less often the longer
+ * nothing has changed, because each call makes the catalog search its whole index.
+ */
+export async function showDecision(id) {
+  const thisCall = { requestId: id };
   chosen = thisCall;
-  const show = (...children) => {
-    if (chosen === thisCall) byId("decision").replaceChildren(...children);
-  };
-
-  byId("request-id").value = requestId;
-  byId("decision-panel").scrollIntoView({ block: "nearest" });
+  const panel = byId("decision");
+  const reveal = () => byId("decision-panel").scrollIntoView({ block: "nearest" });
+  byId("request-id").value = id;
   markChosen();
-  show(empty("Loading…"));
+  panel.replaceChildren(empty("Loading…"));
+  reveal();
 
-  try {
-    for (let tries = 0; tries < TRIES && chosen === thisCall; tries++) {
-      const response = await call(`decisions?request=${encodeURIComponent(requestId)}`);
-      const { request, records } = await response.json();
-      if (records.length) {
-        const plans = records.map((record) => renderPlan(record, { withHeading: records.length > 1 }));
-        show(renderRequest(request), ...plans);
-        return;
-      }
-      show(empty("Waiting for the record. The router writes it a few seconds after the request ends."));
-      await sleep(RETRY_MS);
+  let shown = null; // The JSON of the result in the panel.
+  let changedAt = Date.now();
+  while (chosen === thisCall) {
+    const result = await call(`decisions?request=${encodeURIComponent(id)}`)
+      .then((response) => response.json())
+      .catch((error) => ({ error: error.message }));
+    if (chosen !== thisCall) return;
+
+    const json = JSON.stringify(result);
+    if (json !== shown) {
+      panel.replaceChildren(...renderResult(id, result));
+      if (shown === null) reveal(); // The panel has grown.
+      shown = json;
+      changedAt = Date.now();
+      thisCall.requestId = result.answers?.[0]?.request.request_id ?? id;
+      markChosen();
     }
-    show(empty(`No decision is recorded for ${requestId}. It may be running, expired, or never offered to a worker.`));
-  } catch (error) {
-    show(problem(error.message));
+    await sleep(Math.min(Math.max((Date.now() - changedAt) / 4, MIN_REFRESH_MS), MAX_REFRESH_MS));
+    while (document.hidden && chosen === thisCall) await sleep(MIN_REFRESH_MS);
   }
+}
+
+function renderResult(id, { answers, error }) {
+  if (error) return [problem(error)];
+  if (!answers.length) {
+    const reasons = "The id may also be wrong or expired, or the ingress may have refused the request.";
+    return [empty(`No decision is recorded for ${id} yet. One appears a few seconds after a request ends. ${reasons}`)];
+  }
+  return answers.flatMap(({ request, records }) => [
+    renderRequest(request),
+    ...records.map((record) => renderPlan(record, { withHeading: records.length > 1 })),
+  ]);
 }
 
 /** Render what became of the request: its outcome, its times and its failovers. */
 function renderRequest(request) {
-  const attempts = `${request.attempts} ${request.attempts === 1 ? "attempt" : "attempts"}`;
-  const times = `total ${longDuration(request.total_ms)}, longest pause ${longDuration(request.longest_pause_ms)}`;
+  const attempts = bounded(request, `${request.attempts} ${request.attempts === 1 ? "attempt" : "attempts"}`);
+  const time = (ms) => (ms === null ? "unknown" : bounded(request, longDuration(ms)));
+  const times = `total ${time(request.total_ms)}, longest pause ${time(request.longest_pause_ms)}`;
   return html(
     "article",
     {},
+    html("p", { class: "muted identity" }, `${request.request_id} · ${request.model}`),
     html("p", {}, badge(request.outcome), ` ${attempts}, ${times}`),
     request.failovers.map((failover) => html("p", { class: "warning" }, failover.description)),
     request.error ? problem(request.error) : [],

@@ -4,24 +4,31 @@
 
 import { startChat } from "./chat.js";
 import {
-  SOURCES, badge, bar, byId, call, count, duration, empty, html, legend, percent, problem, sleep, sum, table,
+  SOURCES, badge, bar, byId, call, clock, count, duration, empty, html, legend, percent, problem, sleep, sum, table,
 } from "./common.js";
 import { markChosen } from "./decision.js";
 import { failovers, requests } from "./requests.js";
 import { ttftChart } from "./ttft_chart.js";
 
 const REFRESH_MS = 1000;
+const STALE_AFTER_MS = 5000;
 const drawn = new Map(); // The JSON of the data that each element shows, by the element's id.
+let updatedAt = null; // When the last overview was drawn, in Unix ms.
+let failure = null; // Why the last refresh failed, if it did.
 
 /** Redraw an element only if its data has changed, so that clicks, focus and selected text survive a refresh. */
 function draw(id, data, render) {
   const json = JSON.stringify(data);
   if (drawn.get(id) === json) return;
   drawn.set(id, json);
-  byId(id).replaceChildren(...[render(data)].flat());
+  const children = [render(data)].flat();
+  // A renderer may have updated its element in place. Inserting that again would take the focus from it.
+  if (children[0]?.parentNode !== byId(id)) byId(id).replaceChildren(...children);
 }
 
 const routerStatus = ({ router, readiness }) => [`router ${router} `, badge(readiness)];
+
+const departures = ({ departed }) => (departed.length ? `, ${departed.length} recently left` : "");
 
 /** The headline numbers at the top of the page. */
 function figures({ fleet, traffic }) {
@@ -33,7 +40,7 @@ function figures({ fleet, traffic }) {
     figure(
       "Workers ready",
       fleet && `${readyWorkers.length} of ${fleet.workers.length}`,
-      fleet && `${total((worker) => worker.running)} running`,
+      fleet && `${total((worker) => worker.running)} running${departures(fleet)}`,
     ),
     figure(
       "Requests waiting",
@@ -41,14 +48,14 @@ function figures({ fleet, traffic }) {
       fleet && `${count(fleet.queued)} in this router`,
     ),
     figure("Cache hit rate", percent(traffic?.hit_rate), traffic && `latest ${traffic.requests.length} requests`),
-    figure("Median TTFT", duration(traffic?.ttft_p50_ms), traffic && `p95 ${duration(traffic.ttft_p95_ms)}`),
+    figure("Median TTFT", duration(traffic?.ttft_p50_ms), traffic && `p95 ${duration(traffic.ttft_p95_ms)}, from the offer`),
     figure("Prediction error", percent(traffic?.prediction_error), traffic && "median, of TTFT"),
   ];
 }
 
 function workers(fleet) {
   if (!fleet) return empty("The router cannot be reached.");
-  if (!fleet.workers.length) return empty("No worker has registered yet. Loading a model can take minutes.");
+  if (!fleet.workers.length && !fleet.departed.length) return empty("No worker is registered. Loading a model can take minutes.");
   const columns = [
     ["Worker"], ["State"], ["Model", "muted"], ["Running", "number"], ["Waiting", "number"], ["Queue delay", "number"],
     ["Decode step", "number"], [["KV cache ", legend("used", "in use"), legend("cached", "cached")], "grow"], ["Tokens", "number"],
@@ -66,12 +73,14 @@ function workers(fleet) {
     bar({ used: worker.kv_used_tokens, cached: worker.kv_cached_tokens }, worker.kv_total_tokens),
     `${count(worker.kv_used_tokens + worker.kv_cached_tokens)} / ${count(worker.kv_total_tokens)}`,
   ];
-  return table(columns, fleet.workers.map((worker) => [
+  const present = fleet.workers.map((worker) => [
     html("b", {}, worker.name),
     state(worker),
     worker.models.join(", "),
     ...(worker.kv_total_tokens ? load(worker) : ["–", "–", "–", "–", "no heartbeat", "–"]),
-  ]));
+  ]);
+  const departed = fleet.departed.map((name) => [name, badge("left"), "", "–", "–", "–", "–", "", "–"]);
+  return table(columns, [...present, ...departed]);
 }
 
 function tiers({ tokens }) {
@@ -102,16 +111,28 @@ async function refresh() {
   draw("failovers", traffic?.failovers ?? [], failovers);
   byId("failover-panel").hidden = !traffic?.failovers.length;
   markChosen();
+  updatedAt = Date.now();
+}
+
+/** Dim the figures and say how old they are, if a refresh has failed or none has finished for a while. */
+function markIfStale() {
+  const isOld = Date.now() - (updatedAt ?? performance.timeOrigin) > STALE_AFTER_MS;
+  const isStale = isOld || failure !== null;
+  document.body.classList.toggle("stale", isStale);
+  if (!isStale) return;
+  const age = updatedAt ? ` The figures below are from ${clock(updatedAt)}.` : "";
+  draw("problems", `${failure ?? "Waiting for the dashboard's server."}${age}`, problem);
 }
 
 startChat();
+setInterval(markIfStale, REFRESH_MS);
 while (true) {
   try {
     if (!document.hidden) await refresh();
-    document.body.classList.remove("stale");
+    failure = null;
   } catch (error) {
-    draw("problems", error.message, problem);
-    document.body.classList.add("stale");
+    failure = error.message.replace(/\.?$/, ".");
   }
+  markIfStale();
   await sleep(REFRESH_MS);
 }
