@@ -134,6 +134,7 @@ async def test_a_response_whose_bundle_is_lost_counts_as_demand(cluster: Cluster
     second = await cluster.add_ingress("hello")
     await until(lambda: demand(second.harness) == Demand(in_flight=1), "the response counts")
     assert not second.harness.router.calls
+    catalog.without_workers = set()  # A worker has started, and has published the bundle again.
     catalog.lost_bundles = set()
     await until(lambda: demand(second.harness) == Demand(admitted=1), "the response has ended")
     assert text_of(await second.result(stream.id)) == "hello"

@@ -10,6 +10,7 @@ import pytest
 from segue.protocol.common import TaskStep
 from segue.request_ids import answer_id_of, to_request_id
 from segue.tunnel import CloseReason
+from segue_ingress.errors import model_not_found
 from segue_ingress.responses.background import producer, timing
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, text_of
 from tests.services.ingress.support.fakes import VARIANT, WEIGHTS_HASH, RouterCall
@@ -61,6 +62,18 @@ async def test_a_response_is_not_submitted_while_its_model_has_no_worker(cluster
         await directory._refresh()
         assert (await api.result(response_id))["status"] == "completed"
     assert len(api.harness.router.calls) == 1
+
+
+async def test_a_response_is_not_submitted_again_while_its_model_is_unlisted(cluster: Cluster) -> None:
+    api = await cluster.add_ingress()
+    directory = api.harness.ingress.api.directory
+    stream, first = await api.start_stalled("hel")
+    api.reply_with("hello")
+    with patch.object(directory, "find_listed", side_effect=model_not_found("m")) as find:
+        first.fail(Code.UNAVAILABLE, "the workers have been replaced", retry_after_ms=1)
+        await until(lambda: find.call_count >= 3 or len(api.harness.router.calls) > 1, "the response waits")
+        assert api.harness.router.calls == [first]
+    assert text_of((await stream.read())[-1]["response"]) == "hello"
 
 
 async def test_every_submission_has_the_step_of_the_agents_task(api: BackgroundApi) -> None:
