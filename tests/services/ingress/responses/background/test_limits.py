@@ -127,8 +127,9 @@ async def test_held_responses_leave_capacity_to_hold_interactive_requests(cluste
     cluster.catalog.bundles["other"] = cluster.catalog.bundles["m"]
     cluster.catalog.without_workers = {"m"}
     api = await cluster.add_ingress(max_requests=4)
-    ids = await api.fill("hi")
-    await until(lambda: len(api.harness.router.calls) == 4, "all are submitted")
+    ids = [await api.start() for _ in range(4)]
+    await api.error(429, background=True)
+    await until(lambda: api.harness.ingress.api.demand._background["m"] == 4, "all wait for a worker")
     api.reply_with("ok")
     await api.create()
     await asyncio.gather(*map(api.cancel, ids))
