@@ -124,7 +124,6 @@ class Answer:
         is_delayed: Whether the answer is waiting in the server's queue or for the grammar threads. It is True from each
             request until its first tokens, and while tokens are checked. The watchdog must then not treat the answer as
             stalled, even though other answers advance.
-        cancelled: Set this before cancelling `generate`. The HTTP client can swallow a cancellation as it connects.
     """
 
     def __init__(
@@ -141,7 +140,6 @@ class Answer:
         self.requested_at = 0.0
         self.cached_tokens: int | None = None
         self.is_delayed = False
-        self.cancelled = False
 
         self._server = server
         self._model = model
@@ -343,8 +341,6 @@ class Answer:
         complete = self._images.complete if self._images else self._server.client.complete
         async with aclosing(complete(completion.body, self._rank, self._on_accepted)) as stream:
             async for data in stream:
-                if self.cancelled:
-                    raise asyncio.CancelledError
                 event = read_event(data, completion.remainder, self._server.vocab)
                 if completion.remainder.scores_prompt and not received:
                     event = self._with_prompt_logprobs(event)

@@ -332,11 +332,11 @@ class RemoteEngine:
 
     def cancel(self, assignment: AssignmentId) -> None:
         job = self._jobs.get(assignment)
-        if job is None or job.task is None or job.answer is None:  # Unknown, or not submitted.
+        if job is None or job.task is None:  # Unknown, or not submitted.
             return
         # A second cancellation could interrupt the closing of the connection, which is what aborts the request.
-        if not job.answer.cancelled:
-            job.answer.cancelled = True
+        if not job.is_cancelled:
+            job.is_cancelled = True
             job.task.cancel()
 
     def release(self, assignment: AssignmentId) -> Sequence[CheckpointRange]:

@@ -30,7 +30,7 @@ from collections.abc import Callable
 
 from segue.supervision import report_crash, spawn, wait_until_set
 from segue_worker.engines.base import EngineFailed
-from segue_worker.engines.remote.client import Client, Connection, cancel_and_wait, check_health
+from segue_worker.engines.remote.client import Client, cancel_and_wait, check_health
 from segue_worker.engines.remote.completions import (
     AbortedError,
     BrokenStreamError,
@@ -38,6 +38,7 @@ from segue_worker.engines.remote.completions import (
     NotReadyError,
     ServerError,
 )
+from segue_worker.engines.remote.connection import Connection
 
 _INTERVAL_S = 0.5
 _RETRY_S = 0.1

@@ -55,6 +55,7 @@ class Job:
         rank: The rank that runs the job. This, `answer` and `task` are None until the job is submitted.
         answer: Sends the job's HTTP requests, and holds its output.
         task: Runs `answer`.
+        is_cancelled: Whether `task` has been cancelled.
         has_no_prompt_ahead: Whether its rank had no other job in prefill when this job was submitted.
         unqueued_prefill_ms: The measured time to its first token, if it had no prompt ahead.
         last_delivery: The serial number of the latest server-sent event that delivered tokens for this job. A rank
@@ -76,6 +77,7 @@ class Job:
     rank: Rank | None = None
     answer: Answer | None = None
     task: asyncio.Task[JobEnded] | None = None
+    is_cancelled: bool = False
     submitted_at: float = 0.0
     has_no_prompt_ahead: bool = False
     unqueued_prefill_ms: float | None = None

@@ -11,11 +11,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-import httpx2
-
 from segue_worker.engines.remote.completions import Json, ServerError
+from segue_worker.engines.remote.connection import Response
 
-Get = Callable[[str], Awaitable[httpx2.Response]]
+Get = Callable[[str], Awaitable[Response]]
 """Requests a path from the server. It raises `ServerError` if there is no response."""
 
 

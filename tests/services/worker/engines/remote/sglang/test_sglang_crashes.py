@@ -8,7 +8,7 @@ import pytest
 
 from segue_worker.engines.base import EngineFailed, JobEnded, JobStarted
 from segue_worker.engines.remote import health
-from segue_worker.engines.remote.client import Connection
+from segue_worker.engines.remote.connection import Connection
 from segue_worker.engines.remote.kinds.base import ServerKind
 from tests.services.worker.engines.driver import Driver, Run, prompt
 from tests.services.worker.engines.remote.jobs import ending, start
