@@ -337,12 +337,14 @@ class Answer:
         received = 0
         final: CompletionEvent | None = None  # The event that ends the request's output, once it has arrived.
         reason = FinishReason.UNSPECIFIED
+        scores_prompt = completion.remainder.scores_prompt
+        has_checks = self._grammar is not None or completion.repeat_finder is not None
 
         complete = self._images.complete if self._images else self._server.client.complete
         async with aclosing(complete(completion.body, self._rank, self._on_accepted)) as stream:
             async for data in stream:
                 event = read_event(data, completion.remainder, self._server.vocab)
-                if completion.remainder.scores_prompt and not received:
+                if scores_prompt and not received:
                     event = self._with_prompt_logprobs(event)
                 if event.cached_tokens is not None and self.requests_sent == 1:
                     self.cached_tokens = event.cached_tokens
@@ -350,14 +352,15 @@ class Answer:
                 if received > max_tokens or (event.tokens and final is not None):
                     raise ServerError("the server generated more tokens than were requested")
 
-                if event.tokens:
+                if event.tokens and has_checks:
                     self.is_delayed = True  # The check may wait for the grammar threads.
                     check = await self._check_and_consume(event.tokens, completion.repeat_finder, body_has_grammar)
                     self._forbidden_token = event.tokens[check.kept] if check.found_forbidden else None
                     if check.found_forbidden or check.found_repeat:  # `generate` continues with a new request.
                         kept = check.kept
-                        self._emit(replace(event, tokens=event.tokens[:kept], logprobs=event.logprobs[:kept]))
+                        self._emit(event._replace(tokens=event.tokens[:kept], logprobs=event.logprobs[:kept]))
                         return
+                if event.tokens:
                     self.is_delayed = False
 
                 reason = event.finish_reason or reason
@@ -385,7 +388,7 @@ class Answer:
             self._prompt_logprobs = event.prompt_logprobs
         if event.tokens and len(self._prompt_logprobs.logprobs) != len(self._job.tokens) - 1:
             raise ServerError("the server did not send the prompt's logprobs")
-        return replace(event, prompt_logprobs=self._prompt_logprobs)
+        return event._replace(prompt_logprobs=self._prompt_logprobs)
 
     def _on_accepted(self) -> None:
         if self._on_started is not None:

@@ -27,7 +27,6 @@ from __future__ import annotations
 import hmac
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -94,8 +93,7 @@ class BrokenStreamError(ServerError):
     """The connection ended after the server had accepted the request."""
 
 
-@dataclass(frozen=True, slots=True)
-class CompletionEvent:
+class CompletionEvent(NamedTuple):
     """One server-sent event of a completion.
 
     The stream's last event has only the usage: no tokens, and `cached_tokens` if the server reports its cache hits.
@@ -242,12 +240,14 @@ def read_event(event: Mapping[str, Any], job: GenerationRequest, vocab: int) -> 
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
         raise ServerError(f"the server's answer has an unexpected format ({type(error).__name__})") from None
 
-    alternatives = (token for entry in result.logprobs for token in entry.top_ids)
-    ids = (*result.tokens, *alternatives, *result.prompt_logprobs.top_ids)
-    if not all(type(token) is int and 0 <= token < vocab for token in ids):
-        raise ServerError(
-            f"the server sent a token id outside the vocabulary of {vocab}; check that it runs the worker's model"
-        )
+    ids = result.tokens + result.prompt_logprobs.top_ids
+    if result.logprobs:
+        ids += tuple(token for entry in result.logprobs for token in entry.top_ids)
+    for token in ids:
+        if type(token) is not int or not 0 <= token < vocab:
+            raise ServerError(
+                f"the server sent a token id outside the vocabulary of {vocab}; check that it runs the worker's model"
+            )
     return result
 
 
@@ -266,21 +266,27 @@ def _read_choice(choice: Mapping[str, Any], job: GenerationRequest) -> Completio
         problem = f"the server ended the request with finish reason {choice['finish_reason']!r}"
         raise AbortedError(problem) if choice["finish_reason"] == "abort" else ServerError(problem)
 
-    # With prompt logprobs, tokens come as names such as "token_id:42", and the first names repeat the prompt.
-    # For a prompt of 3 tokens, the indices 1 and 2 give its logprobs, and the output starts at index 3.
-    echoed_tokens = 0
     if job.scores_prompt:
-        names = choice["logprobs"]["tokens"] if choice.get("logprobs") else ()
-        if names and choice["logprobs"]["top_logprobs"][0] is None:  # Nothing predicts the prompt's first token.
-            echoed_tokens = len(job.tokens)
-        tokens = tuple(_token_id(name) for name in names[echoed_tokens:])
-    else:
-        tokens = tuple(choice["token_ids"])
+        return _read_echoing_choice(choice, job, reason)
+    tokens = tuple(choice["token_ids"])
+    logprobs = _read_output_logprobs(choice, range(len(tokens)), job) if job.sampling.logprobs else ()
+    return CompletionEvent(tokens, logprobs, NO_PROMPT_LOGPROBS, reason)
+
+
+def _read_echoing_choice(choice: Mapping[str, Any], job: GenerationRequest, reason: FinishReason) -> CompletionEvent:
+    """Read a choice of a job with prompt logprobs.
+
+    Its tokens come as names such as "token_id:42", and the stream's first names repeat the prompt. For a prompt of 3
+    tokens, the indices 1 and 2 give its logprobs, and the output starts at index 3.
+    """
+    echoed_tokens = 0
+    names = choice["logprobs"]["tokens"] if choice.get("logprobs") else ()
+    if names and choice["logprobs"]["top_logprobs"][0] is None:  # Nothing predicts the prompt's first token.
+        echoed_tokens = len(job.tokens)
+    tokens = tuple(_token_id(name) for name in names[echoed_tokens:])
 
     sampling = job.sampling
-    output_indices = range(echoed_tokens, echoed_tokens + len(tokens)) if sampling.logprobs else ()
-    logprobs = tuple(_read_logprobs(choice["logprobs"], index, sampling.logprobs) for index in output_indices)
-
+    logprobs = _read_output_logprobs(choice, range(echoed_tokens, len(names)), job) if sampling.logprobs else ()
     prompt = [_read_logprobs(choice["logprobs"], index, sampling.prompt_logprobs) for index in range(1, echoed_tokens)]
     prompt_logprobs = PromptLogprobs(
         tuple(entry.logprob for entry in prompt),
@@ -288,6 +294,12 @@ def _read_choice(choice: Mapping[str, Any], job: GenerationRequest) -> Completio
         tuple(value for entry in prompt for value in entry.top_logprobs),
     )
     return CompletionEvent(tokens, logprobs, prompt_logprobs, reason)
+
+
+def _read_output_logprobs(
+    choice: Mapping[str, Any], indices: range, job: GenerationRequest
+) -> tuple[TokenLogprobs, ...]:
+    return tuple(_read_logprobs(choice["logprobs"], index, job.sampling.logprobs) for index in indices)
 
 
 def _token_id(name: str) -> int:

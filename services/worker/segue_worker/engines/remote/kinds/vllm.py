@@ -8,6 +8,7 @@ from segue_worker.engines.remote.completions import EngineError, Json, ServerErr
 from segue_worker.engines.remote.kinds.base import CacheCounters, Get, ServerKind
 
 _RUST_UNKNOWN_RANK = re.compile(r"rank (\d+) is not connected to this frontend; connected ranks: \[([\d, ]*)\]")
+_EXTERNAL_QUERIES = "external_prefix_cache_queries"
 
 
 class Vllm(ServerKind):
@@ -33,8 +34,7 @@ class Vllm(ServerKind):
 
     async def offloads(self, get: Get) -> bool:
         """Return whether a KV connector has been asked for a prefix, as it is for every uncached prompt."""
-        metrics = await get("/metrics")
-        return re.search(r"(?m)^vllm:external_prefix_cache_queries_total(\{.*\})? [1-9]", metrics.text) is not None
+        return bool(_counter((await get("/metrics")).text, _EXTERNAL_QUERIES))
 
     async def cache_tokens(self, get: Get) -> int | None:
         """Read the size from the labels of a Prometheus metric."""
@@ -49,19 +49,14 @@ class Vllm(ServerKind):
     async def cache_counters(self, get: Get) -> CacheCounters | None:
         """Read the Prometheus counters, which `--disable-log-stats` removes."""
         metrics = (await get("/metrics")).text
-
-        def total(name: str) -> int | None:
-            values = re.findall(rf"(?m)^vllm:{name}_total(?:\{{.*\}})? (\d[\d.]*(?:e\+?\d+)?)", metrics)
-            return round(sum(map(float, values))) if values else None
-
-        queries = total("prefix_cache_queries")
-        hits = total("prefix_cache_hits")
+        queries = _counter(metrics, "prefix_cache_queries")
+        hits = _counter(metrics, "prefix_cache_hits")
         if queries is None or hits is None:
             return None
         # A KV connector is asked for the tokens that the prefix cache lacks, which are all if that cache is off.
         return CacheCounters(
-            queries=max(queries, total("external_prefix_cache_queries") or 0),
-            hits=hits + (total("external_prefix_cache_hits") or 0),
+            queries=max(queries, _counter(metrics, _EXTERNAL_QUERIES) or 0),
+            hits=hits + (_counter(metrics, "external_prefix_cache_hits") or 0),
         )
 
     def health_error(self, problem: str) -> ServerError:
@@ -79,3 +74,9 @@ class Vllm(ServerKind):
                     message = f"data_parallel_rank {refusal[1]} is out of range [0, {count})"
                     return {"error": error | {"message": message}}
         return response
+
+
+def _counter(metrics: str, name: str) -> int | None:
+    """Return a Prometheus counter's sum over all its labels, or None if the server does not report it."""
+    values = re.findall(rf"(?m)^vllm:{name}_total(?:\{{.*\}})? (\d[\d.]*(?:e\+?\d+)?)", metrics)
+    return round(sum(map(float, values))) if values else None
