@@ -16,17 +16,18 @@ All parts call the real engine as a worker does. A proxy counts requests and byt
   a shorter one, per token. The CPU times come from an engine that does not use the proxy.
 - `relay` streams tokens from a process that computes nothing, and divides them by the CPU time of the engine's process.
   With paced steps, each read from a socket has one token unless the engine falls behind. With a backlog, a read has
-  many. The rest of a worker, which sends the tokens to the routers, is not included.
+  many. The rest of a worker, which sends the tokens to the routers, is not included. With `--baseline`, each round also
+  measures the engine of another checkout, and `speed_ratio` compares the two.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import gc
 import json
 import random
 import secrets
+import subprocess
 import sys
 import tempfile
 import time
@@ -40,15 +41,15 @@ import uvloop
 from tokenizers import Tokenizer
 
 from benchmarks.support.cpu import cpu_seconds
-from benchmarks.support.remote import large_vocabulary, token_source
+from benchmarks.support.remote import large_vocabulary
 from benchmarks.support.remote.cases import CASES, Case, Schema
-from benchmarks.support.remote.runner import Runner, remote_runner
+from benchmarks.support.remote.relay import RelayCost, measure_checkout
+from benchmarks.support.remote.runner import TINY_STOP_IDS, Runner, new_request, remote_runner
 from benchmarks.support.remote.wire import counting_proxy
 from benchmarks.support.report import progress, spread, write_report
 from benchmarks.support.servers import log_file
 from segue.models.bundle import read_bundle, unpack
 from segue.protocol.common import GenerationRequest, Sampling
-from segue.token_ids import TokenIds
 from segue_cli.embedded.models import default_cache, prepare
 from segue_cli.embedded.polling import poll
 from segue_ingress.conversation.constraints import JsonSchema, NamedTool
@@ -80,27 +81,7 @@ MASKS: dict[str, tuple[Schema, str]] = {
     "inside_a_string": ({"type": "string"}, " the"),
 }
 
-RELAY_TOKENS = 100
-RELAY_STEP_S = 0.05
-
 REPORT_HITS = "--enable-prompt-tokens-details"  # The engine warns without it.
-TINY_STOP_IDS = (SPECIALS.index("<eos>"),)
-
-
-def new_request(
-    prompt: Sequence[int], max_new_tokens: int, sampling: Sampling, stop_ids: tuple[int, ...]
-) -> GenerationRequest:
-    """Return a request of a new tenant, for which the server has cached nothing."""
-    return GenerationRequest(
-        request_id="benchmark",
-        model="",
-        tokens=TokenIds(prompt),
-        output_start=len(prompt),
-        max_new_tokens=max_new_tokens,
-        tenant_salt=secrets.token_hex(32),
-        sampling=sampling,
-        stop_token_ids=stop_ids,
-    )
 
 
 def json_grammar(schema: Schema) -> str:
@@ -334,58 +315,43 @@ async def measure_redraw(args: argparse.Namespace) -> dict[str, object]:
 # --- Relayed tokens ---
 
 
-async def relay_cpu_s_per_token(
-    runner: Runner, source: asyncio.subprocess.Process, request: GenerationRequest, streams: int
-) -> float:
-    """Run one batch. The source sends nothing until it has all the requests, so their cost is not counted."""
-    assert source.stdin is not None and source.stdout is not None
-    source.stdin.write(f"{streams} {RELAY_STEP_S}\n".encode())
-    await source.stdout.readline()
-    runner.first_token_cpu_s = None
-    answers = await asyncio.gather(*(runner.generate(request) for _ in range(streams)))
-    assert runner.first_token_cpu_s is not None
-    return (time.process_time() - runner.first_token_cpu_s) / sum(len(answer.tokens) for answer in answers)
+def summarize_relay(costs: Sequence[RelayCost]) -> dict[str, object]:
+    return {
+        "cpu_us_per_token": spread(1e6 * cost.cpu_s_per_token for cost in costs),
+        "tokens_per_s_per_core": spread(1 / cost.cpu_s_per_token for cost in costs),
+        "tokens_per_event": spread(cost.tokens_per_event for cost in costs),
+    }
 
 
 async def measure_relay(args: argparse.Namespace) -> dict[str, object]:
-    results: dict[str, object] = {}
+    checkouts = {"own": REPO_ROOT} | ({"baseline": args.baseline} if args.baseline else {})
+    rounds: dict[str, list[dict[str, RelayCost]]] = {name: [] for name in checkouts}
+    grammar = json_grammar({"type": "string"})
     with tempfile.TemporaryDirectory(prefix="segue-bench-") as folder:
         write_tiny_without_weights(Path(folder))
-        tokenizer = Tokenizer.from_file(f"{folder}/tokenizer.json")
-        prompt = tokenizer.encode('"' + " a" * (RELAY_TOKENS - 1), add_special_tokens=False).ids
-        text = new_request(prompt, len(prompt), Sampling(), TINY_STOP_IDS)
-        string = replace(text, sampling=Sampling(grammar=json_grammar({"type": "string"})))
-        cases = {
-            "text": (text, args.streams),
-            "json": (string, args.streams),
-            "text_on_all_ranks": (text, args.streams * token_source.RANKS),
-            "json_on_all_ranks": (string, args.streams * token_source.RANKS),
-        }
-        pipe = asyncio.subprocess.PIPE
-        source = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", token_source.__name__, folder, stdin=pipe, stdout=pipe, cwd=REPO_ROOT
-        )
-        try:
-            assert source.stdout is not None
-            async with remote_runner((await source.stdout.readline()).decode().strip()) as runner:
-                gc.freeze()
-                for name, (request, streams) in cases.items():
-                    progress(f"relaying {streams} streams: {name}")
-                    costs_s = [
-                        await relay_cpu_s_per_token(runner, source, request, streams) for _ in range(args.rounds)
-                    ]
-                    results[name] = {
-                        "cpu_us_per_token": spread(1e6 * cost_s for cost_s in costs_s),
-                        "tokens_per_s_per_core": spread(1 / cost_s for cost_s in costs_s),
-                    }
-        finally:
-            if source.returncode is None:
-                source.kill()
-            await source.wait()
+        for index in range(args.rounds):
+            for name in sorted(checkouts, reverse=index % 2 == 1):
+                progress(f"relaying tokens, round {index + 1}: {name}")
+                rounds[name].append(await measure_checkout(checkouts[name], Path(folder), args.streams, grammar))
+
+    results: dict[str, object] = {}
+    for case in rounds["own"][0]:
+        own = [costs[case] for costs in rounds["own"]]
+        summary = summarize_relay(own)
+        if args.baseline:
+            baseline = [costs[case] for costs in rounds["baseline"]]
+            summary["baseline"] = summarize_relay(baseline)
+            summary["speed_ratio"] = spread(
+                theirs.cpu_s_per_token / ours.cpu_s_per_token for ours, theirs in zip(own, baseline, strict=True)
+            )
+        results[case] = summary
     return results
 
 
-# `relay` comes before `redraw`, which imports torch into the measured process.
+def commit_of(checkout: Path) -> str:
+    return subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=checkout, text=True).strip()
+
+
 PARTS = {"resume": measure_resume, "relay": measure_relay, "redraw": measure_redraw}
 
 
@@ -402,9 +368,13 @@ def main() -> None:
     parser.add_argument("--prompt-tokens", type=int, default=100_000, help="for `redraw`")
     parser.add_argument("--streams", type=int, default=256, help="for `relay`: the streams of one full rank")
     parser.add_argument("--rounds", type=int, default=3, help="for `redraw` and `relay`")
+    parser.add_argument(
+        "--baseline", type=lambda path: Path(path).resolve(), help="for `relay`: a checkout to compare with, in turns"
+    )
     args = parser.parse_args()
+    baseline = commit_of(args.baseline) if args.baseline else None
     results = uvloop.run(measure(args))
-    write_report("remote_engine", {**vars(args), "device": DEVICE, **results})
+    write_report("remote_engine", {**vars(args), "baseline": baseline, "device": DEVICE, **results})
     invalid = results.get("resume", {}).get("invalid")
     if invalid:
         sys.exit(f"these answers do not match their schemas: {invalid}")

@@ -4,17 +4,37 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import secrets
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 
-from segue.protocol.common import AssignmentId, GenerationRequest
+from segue.protocol.common import AssignmentId, GenerationRequest, Sampling
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import Engine, EngineEvent, JobEnded, TokensGenerated
 from segue_worker.engines.remote.factory import load_remote_engine
+from segue_worker.models.tiny import SPECIALS
 from segue_worker.settings import WorkerSettings
 
 _TIMEOUT_S = 900.0
+TINY_STOP_IDS = (SPECIALS.index("<eos>"),)
+
+
+def new_request(
+    prompt: Sequence[int], max_new_tokens: int, sampling: Sampling, stop_ids: tuple[int, ...]
+) -> GenerationRequest:
+    """Return a request of a new tenant, for which the server has cached nothing."""
+    return GenerationRequest(
+        request_id="benchmark",
+        model="",
+        tokens=TokenIds(prompt),
+        output_start=len(prompt),
+        max_new_tokens=max_new_tokens,
+        tenant_salt=secrets.token_hex(32),
+        sampling=sampling,
+        stop_token_ids=stop_ids,
+    )
 
 
 @dataclass
@@ -25,6 +45,7 @@ class Answer:
     ended: asyncio.Future[JobEnded]
     tokens: list[int] = field(default_factory=list)
     arrivals_s: list[float] = field(default_factory=list)
+    events: int = 0  # Those with tokens.
 
 
 class Runner:
@@ -63,6 +84,7 @@ class Runner:
         for event in events:
             if isinstance(event, TokensGenerated):
                 answer = self._answers[event.assignment]
+                answer.events += 1
                 answer.tokens += event.tokens
                 answer.arrivals_s += [now_s] * len(event.tokens)
                 if self.first_token_cpu_s is None:
