@@ -32,12 +32,14 @@ class OfferReceived:
         tunnel: The interpreter's id of the tunnel or direct call that delivered the offer.
         queue_ms: The worker's current estimate of how long a new request would wait to be scheduled.
         pages: The current page counts, which are reported in the reply. If their `total` is 0, no limit is known.
+        server_pages: A remote server's KV cache. It is reported in the reply too, but limits nothing.
     """
 
     offer: Offer
     tunnel: int
     queue_ms: float = 0.0
     pages: Pages = NO_PAGES
+    server_pages: Pages = NO_PAGES
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +57,7 @@ class ReservationMade:
     resident_tokens: int
     queue_ms: float = 0.0
     pages: Pages = NO_PAGES
+    server_pages: Pages = NO_PAGES
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +69,7 @@ class ReservationRefused:
     detail: str = ""
     queue_ms: float = 0.0
     pages: Pages = NO_PAGES
+    server_pages: Pages = NO_PAGES
 
 
 @dataclass(frozen=True, slots=True)

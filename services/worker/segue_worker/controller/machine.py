@@ -90,6 +90,7 @@ from segue_worker.controller.effects import (
     WorkerEffect,
 )
 from segue_worker.controller.events import (
+    NO_PAGES,
     CancelReceived,
     DrainExpired,
     DrainRequested,
@@ -262,6 +263,11 @@ class WorkerMachine:
         self._drain_expired = False
 
         self._assignments: dict[AssignmentId, AssignmentState] = {}  # In every phase but GONE. Each has a place.
+        # Totals over `_assignments` for `load`, which every offer and heartbeat needs.
+        self._decoding = 0
+        self._waiting = 0
+        self._prefetches = 0
+        self._context_tokens = 0
         self._shares = TenantShares(self.config)  # Counts an assignment from its acceptance until it is closed.
         self._starvation = StarvationReservations()
         self._claims: list[AssignmentState] = []  # The CLAIMING assignments, oldest first.
@@ -382,6 +388,7 @@ class WorkerMachine:
             return None
 
         state.generated_tokens = after
+        self._context_tokens += after - before
         return TokenRun(state.first_index + before, tokens, logprobs)
 
     # --- Queries ---
@@ -418,25 +425,24 @@ class WorkerMachine:
         """Return the tenant salt of each current assignment."""
         return {assignment: state.offer.request.tenant_salt for assignment, state in self._assignments.items()}
 
-    def load(self, queue_ms: float, pages: Pages, now_ms: float) -> Load:
+    def load(self, queue_ms: float, pages: Pages, now_ms: float, server_pages: Pages = NO_PAGES) -> Load:
         """Return the load for routers: the engine's queue time and page counts, and the machine's own counts."""
-        phases = [state.phase for state in self._assignments.values()]
-        request_phases = self.request_phases()
-        queue_full = len(phases) >= self._places(now_ms)
+        queue_full = len(self._assignments) >= self._places(now_ms)
         scarce_resource = Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS
         return Load(
             queue_ms=queue_ms,
-            active=len(phases),
-            decoding=phases.count(Phase.DECODING),
-            waiting=sum(phase in _NOT_STARTED for phase in request_phases),
-            prefetches=len(phases) - len(request_phases),
+            active=len(self._assignments),
+            decoding=self._decoding,
+            waiting=self._waiting,
+            prefetches=self._prefetches,
             pages=pages,
             dominant_tenant=self._shares.dominant_tenant(scarce_resource),
             queue_full=queue_full,
             starvation_reservations=self._starvation_reservations(pages, now_ms),
             background_tenants=self._shares.background_tenants(),
             headroom_tokens=self._shares.headroom_tokens,
-            context_tokens=sum(state.context_tokens for state in self._assignments.values()),
+            context_tokens=self._context_tokens,
+            server_pages=server_pages,
         )
 
     # --- Admission ---
@@ -474,7 +480,7 @@ class WorkerMachine:
             self._add(state, Phase.CLAIMING)
             self._claim(state, victims)
         else:
-            self._decline(state, refusal, event.queue_ms, event.pages)
+            self._decline(state, refusal, event)
 
     def _new_state(self, event: OfferReceived) -> AssignmentState:
         offer = event.offer
@@ -579,7 +585,9 @@ class WorkerMachine:
         if self._shares.headroom_tokens and self._shares.needed_tokens(state) > self._available_tokens(event.pages):
             reason = DeclineReason.INSUFFICIENT_PAGES
             detail = "the running answers need the KV cache that is left"
-            refused = ReservationRefused(state.offer.assignment, reason, detail, event.queue_ms, event.pages)
+            refused = ReservationRefused(
+                state.offer.assignment, reason, detail, event.queue_ms, event.pages, event.server_pages
+            )
             self._on_refused(state, refused)
         else:
             self._effects.append(Reserve(event.offer, state.reserved_tokens))
@@ -599,7 +607,7 @@ class WorkerMachine:
         self._shares.add(state)
         self._starvation.on_accepted(offer, self._now)
 
-        load = self.load(event.queue_ms, event.pages, self._now)
+        load = self.load(event.queue_ms, event.pages, self._now, event.server_pages)
         self._effects.append(Reply(state.tunnel, OfferReply(offer.assignment, self.epoch, accepted=True, load=load)))
         if needs_restore:
             self._effects.append(StartRestore(offer, event.resident_tokens))
@@ -620,14 +628,14 @@ class WorkerMachine:
                 self._claim(state, victims)
                 return
 
-        self._decline(state, _Refusal(event.reason, event.detail), event.queue_ms, event.pages)
+        self._decline(state, _Refusal(event.reason, event.detail), event)
         self._remove(state, Trigger.REFUSED, has_pages=False)
 
-    def _decline(self, state: AssignmentState, refusal: _Refusal, queue_ms: float, pages: Pages) -> None:
+    def _decline(self, state: AssignmentState, refusal: _Refusal, event: OfferReceived | ReservationRefused) -> None:
         self.declines[refusal.reason] += 1
         lacks_capacity = refusal.reason in (DeclineReason.INSUFFICIENT_PAGES, DeclineReason.QUEUE_FULL)
         if lacks_capacity and state.offer.reserve_if_declined:
-            self._renew_starvation_reservation(state, pages)
+            self._renew_starvation_reservation(state, event.pages)
 
         reply = OfferReply(
             state.offer.assignment,
@@ -635,7 +643,7 @@ class WorkerMachine:
             accepted=False,
             reason=refusal.reason,
             detail=refusal.detail,
-            load=self.load(queue_ms, pages, self._now),
+            load=self.load(event.queue_ms, event.pages, self._now, event.server_pages),
         )
         self._effects.append(Reply(state.tunnel, reply))
 
@@ -758,6 +766,7 @@ class WorkerMachine:
         assignment = state.offer.assignment
         index = state.first_index + state.generated_tokens
         state.generated_tokens += len(event.tokens)
+        self._context_tokens += len(event.tokens)
 
         if state.first_token_at_ms is None:
             state.first_token_at_ms = self._now
@@ -900,6 +909,8 @@ class WorkerMachine:
 
     def _cancel_earlier_attempts(self, event: OfferReceived) -> None:
         offered = event.offer.assignment
+        if offered.attempt == 1:
+            return
         earlier = [
             state
             for assignment, state in self._assignments.items()
@@ -959,6 +970,17 @@ class WorkerMachine:
         """Begin to track a new assignment. Only `_transition` changes its phase after this."""
         state.phase = first_phase
         self._assignments[state.offer.assignment] = state
+        self._count_phase(state, 1)
+        self._context_tokens += state.context_tokens
+
+    def _count_phase(self, state: AssignmentState, change: int) -> None:
+        """Add 1 or -1 to the totals that include an assignment in its phase."""
+        if state.offer.request.prefetch:
+            self._prefetches += change
+        if state.phase is Phase.DECODING:
+            self._decoding += change
+        elif state.phase in _NOT_STARTED and not state.offer.request.prefetch:
+            self._waiting += change
 
     def _transition(self, state: AssignmentState, trigger: Trigger, phase: Phase) -> None:
         """Move an assignment to `phase` if `TABLE` allows that, and update the collections that depend on its phase."""
@@ -974,12 +996,15 @@ class WorkerMachine:
             self._growth.stop_waiting(state)
         if phase is not state.phase:
             self._lanes_may_change = True
-        state.phase = phase
+            self._count_phase(state, -1)
+            state.phase = phase
+            self._count_phase(state, 1)
 
     def _remove(self, state: AssignmentState, trigger: Trigger, *, has_pages: bool) -> None:
         """Forget an assignment, and tell the engine to release its reservation if it has one."""
         self._transition(state, trigger, Phase.GONE)
         del self._assignments[state.offer.assignment]
+        self._context_tokens -= state.context_tokens
         self._shares.forget_suspect(state)
         if has_pages:
             self._effects.append(Release(state.offer.assignment))

@@ -159,6 +159,7 @@ class _Tenant:
         submitted: The assignments that have a lane, each with its estimated tokens to prefill.
         submitted_chunks: Like `chunks`, for the submitted assignments only.
         unsubmitted: The assignments that have no lane yet.
+        background_count: How many of `assignments` are background work.
     """
 
     weight: float
@@ -169,10 +170,12 @@ class _Tenant:
     submitted: dict[AssignmentState, int] = field(default_factory=dict)
     submitted_chunks: Counter[int] = field(default_factory=Counter)
     unsubmitted: set[AssignmentState] = field(default_factory=set)
+    background_count: int = 0
 
     def add(self, state: AssignmentState) -> None:
         self.assignments.append(state)
         self.unsubmitted.add(state)
+        self.background_count += _is_background(state)
         self.chunks.update(state.chunk_keys)
         self.unshared_tokens += _unshared_tokens(state)
 
@@ -187,6 +190,7 @@ class _Tenant:
         held_before = self.held(resource)
         self.assignments.remove(state)
         self.unsubmitted.discard(state)
+        self.background_count -= _is_background(state)
         _subtract(self.chunks, state.chunk_keys)
         self.unshared_tokens -= _unshared_tokens(state)
         if state in self.submitted:
@@ -205,6 +209,7 @@ class _Tenant:
             self.submitted.copy(),
             self.submitted_chunks.copy(),
             self.unsubmitted.copy(),
+            self.background_count,
         )
 
     def holders(self, resource: Resource) -> Collection[AssignmentState]:
@@ -222,6 +227,8 @@ class _Tenant:
 
     def background(self, resource: Resource) -> list[AssignmentState]:
         """Return the background work that holds a resource and can be preempted."""
+        if not self.background_count:
+            return []
         return [state for state in self.holders(resource) if _is_background(state) and state.preemptible]
 
     def next_to_run(self, waiting: list[AssignmentState], config: WorkerConfig) -> AssignmentState | None:
@@ -362,9 +369,11 @@ class TenantShares:
 
         The assignment counts as submitted from now on, so the caller must carry out the grant.
         """
+        waiting_tenants = [name for name, tenant in self._tenants.items() if tenant.unsubmitted]
+        if not waiting_tenants:
+            return None
         lanes = {name: tenant.held(Resource.LANES) for name, tenant in self._tenants.items()}
         usage = {name: lanes[name] / tenant.weight for name, tenant in self._tenants.items()}
-        waiting_tenants = [name for name, tenant in self._tenants.items() if tenant.unsubmitted]
         has_free_lane = sum(lanes.values()) < self._config.lanes
 
         if not has_free_lane and not _is_majority(max(lanes.values()), self._config.lanes):
@@ -640,6 +649,6 @@ def _unshared_tokens(state: AssignmentState) -> int:
 def _subtract(counts: Counter[int], keys: Iterable[int]) -> None:
     """Like `Counter.subtract`, but a key whose count reaches zero is removed."""
     for key in keys:
-        counts[key] -= 1
-        if not counts[key]:
-            del counts[key]
+        left = counts.pop(key) - 1  # Unlike `del`, this runs no Python code of `Counter`.
+        if left:
+            counts[key] = left

@@ -78,6 +78,7 @@ class AttachServer:
         self._tunnels: dict[Tunnel, str] = {}  # Each with the id of its router.
         self._readers: set[asyncio.Task[None]] = set()  # One `_read_route` task for each open route.
         self._close_reason: CloseReason | None = None  # Set by the first call of `close`.
+        self._needs_watching = asyncio.Event()  # Set while there are assignments, and several routers.
         self._has_no_tunnel = asyncio.Event()
         self._has_no_tunnel.set()
 
@@ -130,6 +131,7 @@ class AttachServer:
         self._tunnels[tunnel] = router
         self._has_no_tunnel.clear()
         self._heartbeats.add_tunnel(tunnel, router)
+        self._update_needs_watching()
         if self._close_reason is not None:  # The worker is shutting down, so the new tunnel closes at once.
             self.close()
 
@@ -143,14 +145,23 @@ class AttachServer:
 
     async def watch_for_silent_routers(self) -> None:
         """Cancel the assignments of a silent router while another router responds. Runs until cancelled."""
-        silent_routers = SilentRouters(_SILENCE_CHECK_S)
         while True:
-            await asyncio.sleep(_SILENCE_CHECK_S)
-            if len(set(self._tunnels.values())) > 1:
-                self._ping_routers()
-            for tunnel in silent_routers.check(self._tunnels):
-                if tunnel.routes:
-                    self._cancel_assignments(tunnel)
+            await self._needs_watching.wait()
+            silent_routers = SilentRouters(_SILENCE_CHECK_S)
+            while self._needs_watching.is_set():
+                await asyncio.sleep(_SILENCE_CHECK_S)
+                self._update_needs_watching()
+                if self._needs_watching.is_set():
+                    self._ping_routers()
+                for tunnel in silent_routers.check(self._tunnels):
+                    if tunnel.routes:
+                        self._cancel_assignments(tunnel)
+
+    def _update_needs_watching(self) -> None:
+        if len(set(self._tunnels.values())) > 1 and any(tunnel.routes for tunnel in self._tunnels):
+            self._needs_watching.set()
+        else:
+            self._needs_watching.clear()
 
     def _ping_routers(self) -> None:
         """Ping the quiet tunnels that have assignments. Idle ones matter only while such a ping is unanswered."""
@@ -211,6 +222,8 @@ class AttachServer:
         self._readers.add(reader)
         reader.add_done_callback(self._readers.discard)
         self._interpreter.offer(offer, route.tunnel_id, sink)
+        if not self._needs_watching.is_set():
+            self._update_needs_watching()
 
     async def _read_route(self, route: Route, assignment: AssignmentId, sink: TunnelSink) -> None:
         """Handle the messages that follow the offer, until the route closes."""

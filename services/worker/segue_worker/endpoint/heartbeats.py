@@ -158,8 +158,9 @@ class HeartbeatSender:
     def send_soon(self, tunnel_id: int) -> None:
         """Schedule an early heartbeat for this tunnel's router. Calls in quick succession share one."""
         stream = self._by_tunnel.get(tunnel_id)
-        if stream:
-            stream.due_at = min(stream.due_at, time.monotonic() + _DEBOUNCE_S)
+        due_at = time.monotonic() + _DEBOUNCE_S
+        if stream and due_at < stream.due_at:
+            stream.due_at = due_at
             self._rescheduled.set()
 
     def note_reply(self, tunnel_id: int, reply: OfferReply) -> None:

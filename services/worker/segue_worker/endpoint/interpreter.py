@@ -34,7 +34,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from segue.continuation import tenancy
@@ -180,6 +180,7 @@ class Interpreter:
 
         self._admitted: dict[AssignmentId, _Admitted] = {}
         self._sinks: dict[AssignmentId, ResponseSink] = {}  # From the offer until its decline or its result.
+        self._received: OfferReceived | None = None  # The offer that is being handled.
         # While a duplicate offer is handled: the sink for its decline, which must not reach the original's caller.
         self._duplicate_sink: ResponseSink | None = None
 
@@ -269,9 +270,14 @@ class Interpreter:
         else:
             self._duplicate_sink = sink
 
+        stats = self._engine.stats()
+        self._received = OfferReceived(
+            offer, tunnel_id, self._engine.queue_ms(), stats.largest_group, stats.server_pages
+        )
         try:
-            self._inbox.feed(OfferReceived(offer, tunnel_id, self._engine.queue_ms(), self._page_counts()))
+            self._inbox.feed(self._received)
         finally:
+            self._received = None
             self._duplicate_sink = None
 
         if self.machine.phase(offer.assignment) is not Phase.GONE:
@@ -301,7 +307,10 @@ class Interpreter:
 
     def decline_unknown_field(self, offer: Offer, detail: str, sink: ResponseSink) -> None:
         """Decline an offer that has a field of a newer protocol version. It must not reach the state machine."""
-        load = self.machine.load(self._engine.queue_ms(), self._page_counts(), time.monotonic() * 1e3)
+        stats = self._engine.stats()
+        load = self.machine.load(
+            self._engine.queue_ms(), stats.largest_group, time.monotonic() * 1e3, stats.server_pages
+        )
         reply = OfferReply(
             offer.assignment,
             self.machine.epoch,
@@ -429,7 +438,9 @@ class Interpreter:
         """Ask the engine for an offer's pages, and return the outcome as an event."""
         assignment = offer.assignment
         trace = AssignmentTrace(offer)
-        queue_ms = self._engine.queue_ms()  # Read first, so that it excludes this request.
+        # The queue time must exclude this request. It has just been read, unless the offer has waited for preemptions.
+        received = self._received
+        queue_ms = received.queue_ms if received and received.offer is offer else self._engine.queue_ms()
         try:
             with trace.reserving():
                 reservation = self._engine.reserve(
@@ -442,7 +453,10 @@ class Interpreter:
                     shared_tokens=offer.shared_tokens,
                 )
         except AdmissionError as error:
-            return ReservationRefused(assignment, error.reason, str(error), queue_ms, self._page_counts())
+            stats = self._engine.stats()
+            return ReservationRefused(
+                assignment, error.reason, str(error), queue_ms, stats.largest_group, stats.server_pages
+            )
 
         self._admitted[assignment] = _Admitted(offer, reservation, trace, self._sinks[assignment].tunnel_id)
 
@@ -451,7 +465,8 @@ class Interpreter:
         request = offer.request
         if request.choice_index == 0 or request.resumed or request.interrupted:
             self._checkpointer.note_prompt(offer.fingerprint, request, reservation.chunk_hashes)
-        return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
+        stats = self._engine.stats()
+        return ReservationMade(assignment, reservation.cached_tokens, queue_ms, stats.largest_group, stats.server_pages)
 
     def _grow(self, assignment: AssignmentId, output_tokens: int) -> None:
         try:
@@ -460,8 +475,6 @@ class Interpreter:
             self._inbox.feed(GrowthRefused(assignment))
 
     def _send_reply(self, reply: OfferReply) -> None:
-        # The state machine does not know these pages, because they limit nothing.
-        reply = replace(reply, load=replace(reply.load, server_pages=self._engine.stats().server_pages))
         if reply.accepted:
             self._sinks[reply.assignment].send(reply)
         else:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import cast
 
 from segue.contracts.v1 import registration_pb2, worker_pb2
@@ -104,8 +104,9 @@ class Observer:
         return self._pace.decode.pace(now_ms), self._pace.prefill.pace(now_ms)
 
     def _load(self, stats: EngineStats) -> Load:
-        load = self._machine.load(self._engine.queue_ms(), stats.largest_group, time.monotonic() * 1e3)
-        return replace(load, server_pages=stats.server_pages)
+        return self._machine.load(
+            self._engine.queue_ms(), stats.largest_group, time.monotonic() * 1e3, stats.server_pages
+        )
 
     def heartbeat(
         self, sequence: int, cursor: ResidencyCursor, *, next_page: bool = True, repeats: int = 0, routers: int = 0

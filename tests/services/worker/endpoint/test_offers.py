@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import grpc
 import pytest
@@ -254,3 +254,18 @@ async def test_a_request_with_an_unknown_field_is_declined() -> None:
             await worker.stub.Generate(direct).read()
         await worker.wait_idle()
         assert worker.interpreter.results["completed"] == 1
+
+
+async def test_a_request_reads_the_engines_queue_and_statistics_only_where_it_needs_them() -> None:
+    """The offer and the heartbeat need both. The reply and the first token need the pages again."""
+    async with running(heartbeat_s=600) as worker, connect(worker) as router:
+        router.elect()
+        await router.next_heartbeat()
+        engine = worker.engine
+        with (
+            patch.object(engine, "queue_ms", wraps=engine.queue_ms) as queue_ms,
+            patch.object(engine, "stats", wraps=engine.stats) as stats,
+            patch.object(worker.watchdog, "check", return_value=None),
+        ):
+            result = await router.generate((1, 2, 3), max_new_tokens=1)
+        assert (result.heartbeat, queue_ms.call_count, stats.call_count) == (2, 2, 4)

@@ -13,7 +13,7 @@ import pytest
 
 from segue.protocol.common import AssignmentId, Candidate, GenerationRequest, Tier
 from segue.protocol.worker_messages import Offer
-from segue.tunnel import Handlers, Registry, Side, Tunnel
+from segue.tunnel import CloseReason, Handlers, Registry, Side, Tunnel
 from segue_worker.endpoint import attach
 from segue_worker.endpoint.attach import ROUTER_KEY, AttachServer
 from tests.libs.tunnel.support.carriers import MemoryCarrier, pair
@@ -94,6 +94,29 @@ async def test_a_silent_routers_assignments_are_cancelled_after_about_four_secon
         await asyncio.sleep(30)
         assert len(network.server.registry.tunnels) == 4, "a router that recovers need not dial again"
         assert network.cancelled == ["a"]
+
+
+@pytest.mark.parametrize("idle", ["", "b"])
+@virtual_time
+async def test_a_router_that_falls_silent_just_after_the_first_offer_is_noticed_as_soon(idle: str) -> None:
+    async with connected("a", "b", phase_s=-4.99, idle=idle) as network:
+        network.carrier.flowing.clear()
+        await asyncio.sleep(4.1)
+        assert network.cancelled == ["a"]
+
+
+@pytest.mark.parametrize("routers", ["a", "ab"])
+@virtual_time
+async def test_nothing_is_checked_without_a_second_router_or_without_assignments(routers: str) -> None:
+    async with connected(*routers) as network:
+        if len(routers) > 1:
+            for tunnel in network.server.registry.tunnels.values():
+                for route in tuple(tunnel.routes.values()):
+                    route.close(CloseReason.DONE)
+            await asyncio.sleep(1)
+        with patch.object(attach.SilentRouters, "check", return_value=[]) as check:
+            await asyncio.sleep(10)
+        check.assert_not_called()
 
 
 @each_phase

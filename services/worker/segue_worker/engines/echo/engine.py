@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
@@ -159,7 +159,7 @@ class EchoEngine(PagedEngine):
         prefill_tokens = sum(lane.pending for lane in lanes if not lane.generated)
         prefill_tokens += sum(job.prefill_tokens for job in self._waiting) + sum(upcoming)
         wait_ms = prefill_tokens * self._prefill_ms_per_token
-        if lanes:
+        if lanes and len(lanes) + len(self._waiting) + len(upcoming_steps) >= self._info.lanes:
             running = [lane.job.request.predicted_tokens(lane.generated) for lane in lanes]
             waiting = [*(job.request.predicted_tokens() for job in self._waiting), *upcoming_steps]
             wait_ms += steps_until_free_lane(running, waiting, self._info.lanes) * self._decode_step_ms
@@ -184,7 +184,7 @@ class EchoEngine(PagedEngine):
             self._fill_lanes()
             batch = schedule(self._lanes.values(), limits)
             # A job that has used up its reservation keeps its lane, but sits out the step.
-            batch = replace(batch, decodes=tuple(filter(self._has_capacity, batch.decodes)))
+            batch = Batch(tuple(filter(self._has_capacity, batch.decodes)), batch.prefills)
             if not batch.decodes and not batch.prefills:
                 self._wakeup.clear()
                 await self._wakeup.wait()

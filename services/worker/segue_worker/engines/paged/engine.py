@@ -77,6 +77,7 @@ from segue_worker.paging.tables import ChunkPages, GroupPages
 log = get_logger(__name__)
 
 _UNMEASURED_MS_PER_TOKEN = 1.0  # The assumed prefill cost until the engine has measured it.
+_NO_EVICTIONS = {reason.value: 0 for reason in EvictionReason}
 _CAPTURE_LOCKS = 64  # Sequences are spread over this many locks by their ids.
 
 
@@ -303,13 +304,16 @@ class PagedEngine(Engine):
         batch: list[EngineEvent] = []
         for event in events:
             batch.append(event)
-            if isinstance(event, PrefillFinished) and not is_test_prompt(self._jobs[event.assignment].request):
-                self._prefilled_tokens += event.computed_tokens
-            if isinstance(event, PrefillProgress | PrefillFinished | TokensGenerated):
-                # A prefill event brings no new tokens, but the prompt tokens that it reports can complete chunks too.
-                new_tokens = event.tokens if isinstance(event, TokensGenerated) else ()
-                completed = self.pool.append_tokens(event.assignment, new_tokens)
-                batch += [RangeCompleted(event.assignment, token_range) for token_range in completed]
+            if isinstance(event, TokensGenerated):
+                new_tokens = event.tokens
+            elif isinstance(event, (PrefillProgress, PrefillFinished)):
+                new_tokens = ()  # The prompt tokens that it reports can complete chunks too.
+                if isinstance(event, PrefillFinished) and not is_test_prompt(self._jobs[event.assignment].request):
+                    self._prefilled_tokens += event.computed_tokens
+            else:
+                continue
+            completed = self.pool.append_tokens(event.assignment, new_tokens)
+            batch += [RangeCompleted(event.assignment, token_range) for token_range in completed]
         self._sink(batch)
         self._coalescer.start_ready_jobs()
 
@@ -372,10 +376,9 @@ class PagedEngine(Engine):
         return self._estimate_queue_ms(prefill_tokens, output_tokens)
 
     def stats(self) -> EngineStats:
-        evicted = self.pool.evicted_pages()
         return EngineStats(
             pages=self.pool.pages(),
-            evicted_pages={reason.value: evicted.get(reason.value, 0) for reason in EvictionReason},
+            evicted_pages=_NO_EVICTIONS | self.pool.evicted_pages(),
             coalesced_jobs=len(self._coalescer),
             prefilled_tokens=self._prefilled_tokens,
         )

@@ -229,7 +229,7 @@ class DeviceLoop:
         )
         wait_ms = costs.backlog_ms(backlog)
 
-        if lanes:
+        if lanes and len(lanes) + len(waiting) + len(upcoming_steps) >= self._limits.lanes:
             running_steps = [lane.job.request.predicted_tokens(lane.generated) for lane in lanes]
             waiting_steps = [*(job.request.predicted_tokens() for job in waiting), *upcoming_steps]
             steps = steps_until_free_lane(running_steps, waiting_steps, self._limits.lanes)
