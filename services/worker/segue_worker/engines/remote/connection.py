@@ -6,9 +6,11 @@ C, and takes a fraction of httpx's time for a read.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import ssl
 from collections.abc import AsyncIterator, Mapping
+from contextlib import closing
 from http import HTTPStatus
 from typing import NamedTuple, Protocol, Self
 
@@ -45,6 +47,46 @@ class Content(Protocol):
     def __aiter__(self) -> AsyncIterator[bytes]: ...
 
 
+class Stream:
+    """A response whose body is still arriving. Its methods raise `CONNECTION_ERRORS`.
+
+    If a body's framing is invalid, aiohttp closes the connection without telling the body's reader. That would then
+    wait forever, or raise `RuntimeError`. This class turns both into an error of the connection.
+    """
+
+    def __init__(self, response: aiohttp.ClientResponse) -> None:
+        self.status_code = response.status
+        self._response = response
+        self._body = response.content
+        protocol = response.connection.protocol if response.connection else None
+        closed = None if protocol is None else protocol.closed
+        if closed is not None:
+            closed.add_done_callback(self._on_closed)
+
+    async def read_some(self) -> bytes:
+        """Wait for bytes, and return all that have arrived. The result is empty at the end of the body."""
+        try:
+            return await self._body.readany()
+        except RuntimeError as error:
+            raise aiohttp.ClientPayloadError from error
+
+    async def read_all(self) -> bytes:
+        pieces = []
+        while piece := await self.read_some():
+            pieces.append(piece)
+        return b"".join(pieces)
+
+    def close(self) -> None:
+        """Close the connection, unless the whole body has arrived."""
+        self._response.close()
+
+    def _on_closed(self, closed: asyncio.Future[None]) -> None:
+        if not closed.cancelled():
+            closed.exception()  # asyncio would otherwise log it as never retrieved.
+        if not self._body.is_eof() and self._body.exception() is None:
+            self._body.set_exception(aiohttp.ClientPayloadError())
+
+
 class Connection:
     """Sends one request at a time, and connects when it must. Use it as an async context manager, which closes it.
 
@@ -71,13 +113,14 @@ class Connection:
     async def request(self, method: str, path: str, *, timeout_s: float) -> Response:
         """Send a request without a body. `timeout_s` limits the time to connect, and each wait for the response."""
         timeout = _timeouts(timeout_s, read_s=timeout_s)
-        async with self._session.request(method, self._url + path, allow_redirects=False, timeout=timeout) as response:
-            return Response(response.status, await response.read())
+        response = await self._session.request(method, self._url + path, allow_redirects=False, timeout=timeout)
+        with closing(Stream(response)) as stream:
+            return Response(stream.status_code, await stream.read_all())
 
-    async def post(self, path: str, content: Content, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
+    async def post(self, path: str, content: Content, headers: Mapping[str, str]) -> Stream:
         """Send a request, and return once its response begins. The caller must close that."""
         headers = {**headers, "Content-Type": "application/json", "Content-Length": str(content.size)}
-        return await self._session.post(self._url + path, data=content, headers=headers, allow_redirects=False)
+        return Stream(await self._session.post(self._url + path, data=content, headers=headers, allow_redirects=False))
 
 
 def describe_failure(error: Exception) -> str:
