@@ -15,7 +15,7 @@ Three methods move a grammar past tokens, which llguidance calls consuming them:
     method            runs on         result                       use
     advance           the pool        a new future in `mask`       the usual case, as above
     masks_after       the caller      one or more masks, at once   vLLM's async scheduling and speculative decoding
-    consume_allowed   the pool        how many tokens are valid    checking tokens that a remote server has sampled
+    consume_allowed   the caller      how many tokens are valid    checking tokens that a remote server has sampled
 
 Where the output so far is complete and may end, a mask also allows the request's stop tokens.
 """
@@ -162,17 +162,15 @@ class Grammar:
         self.mask.result()  # Waits for the thread pool to finish with the matcher, and raises its error.
         return self._timed(self._masks_with_drafts, tokens, drafts)
 
-    def consume_allowed(self, tokens: Sequence[int]) -> Future[int]:
-        """Start consuming tokens that were drawn without a mask, up to the first forbidden one, and count them.
+    def consume_allowed(self, tokens: Sequence[int]) -> int:
+        """Consume tokens that were drawn without a mask, up to the first forbidden one, and count them.
 
         Where the grammar forces some text, such as a JSON key, a mask allows only one tokenization of that text. This
         method accepts any tokenization.
 
-        It computes no mask, so call `advance` before reading `mask`.
+        It waits for the compilation, so call it on a thread. It computes no mask, so call `advance` before reading
+        `mask`.
         """
-        return self.executor.submit(self._consume_until_forbidden, tokens)
-
-    def _consume_until_forbidden(self, tokens: Sequence[int]) -> int:
         for index, token in enumerate(tokens):
             if not self._consume_if_allowed(token):
                 return index

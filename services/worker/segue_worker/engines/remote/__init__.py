@@ -10,7 +10,8 @@ The server owns the model, the scheduler and the KV cache, so this engine stores
 - `model_list` notices when the server no longer has a model or an adapter.
 - `ranks` chooses the data-parallel rank for each job.
 - `answer` generates one job's tokens. Resuming a grammar or a penalty can take several HTTP requests.
-- `client` sends the HTTP requests.
+- `call_batches` takes the checks of tokens to the grammar threads.
+- `client` sends the HTTP requests, on a `connection`.
 - `images` sends the prompts that have images, through another API of vLLM.
 - `kinds` has what differs between vLLM and SGLang.
 - `completions`, `lark` and `penalties` translate requests, events, grammars and penalties. They do no I/O.

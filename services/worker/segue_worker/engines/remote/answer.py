@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
 from llguidance import LLTokenizer
@@ -30,6 +31,7 @@ from llguidance import LLTokenizer
 from segue.protocol.common import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.grammar import Grammar, allows, only_token, unpack, validate_grammar
+from segue_worker.engines.remote.call_batches import CallBatches
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import (
     AbortedError,
@@ -46,6 +48,8 @@ from segue_worker.engines.remote.images.sender import ImageSender, PromptImages
 from segue_worker.engines.remote.penalties import RepeatFinder, can_carry_penalties, carry_penalties
 from segue_worker.engines.remote.probes import Capabilities, ServedModel
 from segue_worker.engines.vllm_sampling import MAX_BIASED_TOKENS
+
+GRAMMAR_THREADS = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +113,7 @@ class Answer:
 
     Args:
         server: The server that generates it.
+        checks: Runs the checks of its tokens on `server.grammar_threads`.
         model: The base model or an adapter.
         job: The prompt and sampling parameters. Its tokens may end with the output of earlier attempts.
         rank: The data-parallel rank that gets all its requests, or None if the server has only one.
@@ -129,6 +134,7 @@ class Answer:
     def __init__(
         self,
         server: Server,
+        checks: CallBatches,
         model: ServedModel,
         job: GenerationRequest,
         rank: int | None,
@@ -142,6 +148,7 @@ class Answer:
         self.is_delayed = False
 
         self._server = server
+        self._checks = checks
         self._model = model
         self._job = job
         self._rank = rank
@@ -415,7 +422,7 @@ class Answer:
             allowed = len(tokens)
         elif body_has_grammar:
             # This check is cheaper than masks, and accepts however the server tokenizes text that the grammar forces.
-            allowed = await asyncio.wrap_future(self._grammar.consume_allowed(tokens))
+            allowed = await self._checks.run(partial(self._grammar.consume_allowed, tokens))
         else:
             allowed = await self._advance_grammar(tokens)
 

@@ -60,7 +60,8 @@ from segue_worker.engines.base import (
 from segue_worker.engines.costs import StepCosts, next_power_of_two
 from segue_worker.engines.images.fetcher import FETCH_ERRORS, report_failed_fetch
 from segue_worker.engines.paged.scheduler import steps_until_free_lane
-from segue_worker.engines.remote.answer import Answer, Server
+from segue_worker.engines.remote.answer import GRAMMAR_THREADS, Answer, Server
+from segue_worker.engines.remote.call_batches import CallBatches
 from segue_worker.engines.remote.completions import (
     AbortedError,
     CompletionEvent,
@@ -84,7 +85,7 @@ log = get_logger(__name__)
 _DECODE_SAMPLE_TOKENS = 32  # Tokens arrive in bursts, so a step's time is taken as the mean of this many gaps.
 _WARMUP_RUNS = 2
 _MAX_SERVER_EVENTS_PER_STEP = 256
-"""The most server-sent events to receive for each decode step, because one core reads fewer than 10,000 a second.
+"""The most server-sent events to receive for each decode step, because one core reads them all.
 
 With more streams, each event carries several tokens. For example, 600 streams get a `stream_interval` of 3.
 """
@@ -131,6 +132,7 @@ class RemoteEngine:
         self._info = info
         self._server = server
         self._client = server.client
+        self._checks = CallBatches(server.grammar_threads, GRAMMAR_THREADS)
         self._warmup_timeout_s = warmup_timeout_s
         self._may_share_cache = may_share_cache
         self._lacks_isolation = False  # `warm_up` finds this out.
@@ -149,7 +151,8 @@ class RemoteEngine:
         self._jobs: dict[AssignmentId, Job] = {}  # From `reserve` to `release`.
         self._salt_suffixes: dict[str, str] = {}  # For each purged tenant, by owner: a random suffix of its cache salt.
         self._reserved_pages = 0  # Only for `stats`. It limits nothing.
-        self._unsubmitted_tokens = 0  # The sum of `unshared_tokens` over the jobs that have no rank yet.
+        self._unsubmitted: dict[Job, None] = {}  # The jobs that have no rank yet, oldest first.
+        self._unsubmitted_tokens = 0  # The sum of their `unshared_tokens`.
         self._prefilled_tokens = 0
 
         self._sink: EventSink = lambda _: None
@@ -305,6 +308,7 @@ class RemoteEngine:
         cached_tokens = max(self._prefixes.cached_tokens(rank.number, job.chunks) for rank in self._ranks.all)
         job.expect_cached_prefix(cached_tokens, self._costs)
         job.unshared_tokens = len(request.tokens) - max(rank.held_prefix_tokens(job.chunks) for rank in self._ranks.all)
+        self._unsubmitted[job] = None
         self._unsubmitted_tokens += job.unshared_tokens
         self._reserved_pages += self._pages_for(len(request.tokens) + request.max_new_tokens)
         return Reservation(job.expected_cached_tokens, chunks_to_restore=())
@@ -319,11 +323,14 @@ class RemoteEngine:
         job.expect_cached_prefix(self._ranks.cached_tokens(rank, job), self._costs)
         rank.add(job, now)  # This also sets `job.rank` and `job.submitted_at`.
         self._forget_evicted_chunks(rank)
+        del self._unsubmitted[job]
         self._unsubmitted_tokens -= job.unshared_tokens
 
         stream_interval = math.ceil(self._ranks.running_jobs / _MAX_SERVER_EVENTS_PER_STEP)
         model = self._server.models[job.fingerprint]
-        job.answer = Answer(self._server, model, job.request, self._rank_header(rank), job.salt_suffix, stream_interval)
+        job.answer = Answer(
+            self._server, self._checks, model, job.request, self._rank_header(rank), job.salt_suffix, stream_interval
+        )
         job.task = spawn(self._run(job, rank, job.answer), "remote job")
         # A task that is cancelled before it starts runs none of its code, so a callback emits `JobEnded`.
         job.task.add_done_callback(partial(self._on_job_done, job, rank))
@@ -344,6 +351,7 @@ class RemoteEngine:
         request = job.request
         self._reserved_pages -= self._pages_for(len(request.tokens) + request.max_new_tokens)
         if job.rank is None:
+            del self._unsubmitted[job]
             self._unsubmitted_tokens -= job.unshared_tokens
         if job.output:
             computed_tokens = request.tokens + job.output[:-1]  # The last token has no KV cache.
@@ -376,8 +384,10 @@ class RemoteEngine:
         """Predict the wait on an average rank, because a request's prefix may tie it to any of them."""
         now = time.monotonic()
         ranks = self._ranks.all
-        unsubmitted = [job for job in self._jobs.values() if job.task is None]
+        unsubmitted = list(self._unsubmitted)
         prefill_ms = sum(rank.prefill_backlog_ms(now) for rank in ranks) + sum(job.prefill_ms for job in unsubmitted)
+        if len(self._jobs) < self._info.lanes:
+            return prefill_ms / len(ranks)
 
         # Simulate one rank with its share of the jobs, because simulating thousands of jobs would slow each offer. With
         # 4 ranks, that share is the jobs at the indices 3, 7, 11 and so on.

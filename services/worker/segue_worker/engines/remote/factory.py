@@ -36,7 +36,7 @@ from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.images.fetcher import ImageFetcher
 from segue_worker.engines.images.tokens import TextOnlyError, find_family
-from segue_worker.engines.remote.answer import Server
+from segue_worker.engines.remote.answer import GRAMMAR_THREADS, Server
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import ServerError
 from segue_worker.engines.remote.engine import RemoteEngine
@@ -48,7 +48,6 @@ from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
 
-_GRAMMAR_THREADS = 2
 _MAX_ADAPTERS = MAX_MODELS_PER_WORKER - 1
 _PAGE_TOKENS = 256
 LAYOUT = Layout((OpaqueGroup(window=None, page_tokens=_PAGE_TOKENS, page_bytes=1),))
@@ -117,7 +116,7 @@ async def load_remote_engine(settings: WorkerSettings) -> RemoteEngine:
         log.warning(f"responses will report 0 cached tokens; start {kind.name} with {kind.cached_tokens_flag}")
 
     grammar_tokenizer = await asyncio.to_thread(load_grammar_tokenizer, folder, eos=(), override=settings.tokenizer)
-    grammar_threads = ThreadPoolExecutor(_GRAMMAR_THREADS, thread_name_prefix="grammar")
+    grammar_threads = ThreadPoolExecutor(GRAMMAR_THREADS, thread_name_prefix="grammar")
     image_sender = None
     if isinstance(images, ImageSupport):
         image_sender = ImageSender(client, images, ImageFetcher(AsyncS3Client(to_s3_config(settings))))

@@ -244,9 +244,9 @@ class Rank:
 
 def _count_down(counts: Counter[str], chunks: Sequence[Node]) -> None:
     for chunk in chunks:
-        counts[chunk.hash] -= 1
-        if not counts[chunk.hash]:
-            del counts[chunk.hash]
+        left = counts.pop(chunk.hash) - 1
+        if left:
+            counts[chunk.hash] = left
 
 
 class Ranks:
