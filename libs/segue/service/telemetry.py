@@ -6,7 +6,7 @@ There are three ways to create a span: `span` wraps a block, `begin` and `finish
 A unary gRPC call gets a span only if its caller is already in a trace, so periodic calls start no traces of their own.
 A streaming call gets none, because Segue's streams are long-lived and carry many requests. Those requests pass their
 trace context in message fields, through `inject` and `extract`. A service with tracing disabled still forwards the
-context, so it does not break the trace.
+context, so it does not break the trace. It creates no spans: its callers get the parent's, which records nothing.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ import asyncio
 import platform
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import grpc
 from opentelemetry import trace
-from opentelemetry.context import Context
-from opentelemetry.trace import Link, NoOpTracer, Span, SpanKind, Status, StatusCode, Tracer
+from opentelemetry.context import Context, get_current
+from opentelemetry.trace import INVALID_SPAN, Link, Span, SpanKind, Status, StatusCode, Tracer
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from segue.service.errors import StartError
@@ -35,6 +35,9 @@ Attributes = Mapping[str, str | bool | int | float]
 _PROPAGATOR = TraceContextTextMapPropagator()
 _EXPORT_INTERVAL_MS = 1_000
 _EXPORT_TIMEOUT_S = 3.0
+_NO_TRACE = Context()  # A context is immutable.
+NO_SPAN = nullcontext(INVALID_SPAN)
+"""Stands in for `span` while tracing is disabled."""
 
 
 class TraceHeaders(NamedTuple):
@@ -51,7 +54,7 @@ class _State:
     """
 
     provider: TracerProvider | None = None
-    tracer: Tracer = NoOpTracer()
+    tracer: Tracer | None = None
 
 
 def configure(service: str, endpoint: str | None) -> bool:
@@ -103,7 +106,7 @@ async def shutdown(timeout_s: float = 5.0) -> None:
     """Disable tracing and wait up to `timeout_s` for buffered spans to be exported."""
     provider = _State.provider
     _State.provider = None
-    _State.tracer = NoOpTracer()
+    _State.tracer = None
     if provider is None:
         return
     loop = asyncio.get_running_loop()
@@ -121,7 +124,11 @@ async def shutdown(timeout_s: float = 5.0) -> None:
         await asyncio.wait_for(flushed.wait(), timeout_s)
 
 
-@contextmanager
+def is_enabled() -> bool:
+    """Return whether spans are exported. If not, a caller need not collect their attributes."""
+    return _State.tracer is not None
+
+
 def span(
     name: str,
     attributes: Attributes | None = None,
@@ -129,12 +136,20 @@ def span(
     parent: Context | None = None,
     links: Sequence[Span] = (),
     kind: SpanKind = SpanKind.INTERNAL,
-) -> Iterator[Span]:
+) -> AbstractContextManager[Span]:
     """Run a block in a new current span. An exception or cancellation marks the span as failed and propagates.
 
     In an async generator, use `begin` instead, because the generator may be closed from another context.
     """
-    current = begin(name, attributes, parent=parent, links=links, kind=kind)
+    if _State.tracer is None:
+        keeps_context = parent is None or parent == get_current()
+        if keeps_context:
+            return NO_SPAN
+    return _as_current(begin(name, attributes, parent=parent, links=links, kind=kind))
+
+
+@contextmanager
+def _as_current(current: Span) -> Iterator[Span]:
     try:
         with trace.use_span(current, end_on_exit=False, record_exception=False, set_status_on_exception=False):
             yield current
@@ -155,6 +170,8 @@ def begin(
     started_ns: int | None = None,
 ) -> Span:
     """Start a span without making it current. End it with `finish`. The default parent is the current span."""
+    if _State.tracer is None:
+        return trace.get_current_span(parent)
     return _State.tracer.start_span(
         name,
         context=parent,
@@ -167,6 +184,8 @@ def begin(
 
 def finish(span: Span, error: BaseException | None = None) -> None:
     """End a span. Any error marks it as failed, including cancellation, which OpenTelemetry would ignore."""
+    if not span.is_recording():
+        return
     if isinstance(error, asyncio.CancelledError | GeneratorExit):
         span.set_attribute("segue.cancelled", True)
         span.set_status(Status(StatusCode.ERROR, "cancelled"))
@@ -192,11 +211,15 @@ def record_error(error: BaseException, error_id: str) -> None:
 
 def context_of(span: Span) -> Context:
     """Return a context in which `span` is the parent of new spans."""
-    return trace.set_span_in_context(span, Context())
+    return _NO_TRACE if span is INVALID_SPAN else trace.set_span_in_context(span, _NO_TRACE)
 
 
 def inject(context: Context | None = None) -> TraceHeaders:
     """Serialize a context, by default the current one, for a message."""
+    if context is None:
+        context = get_current()
+    if not context:
+        return TraceHeaders()
     headers: dict[str, str] = {}
     _PROPAGATOR.inject(headers, context)
     return TraceHeaders(headers.get("traceparent", ""), headers.get("tracestate", ""))
@@ -205,8 +228,8 @@ def inject(context: Context | None = None) -> TraceHeaders:
 def extract(traceparent: str, tracestate: str = "") -> Context:
     """Parse a message's trace context. A missing or malformed one starts a new trace."""
     if not traceparent:
-        return Context()
-    return _PROPAGATOR.extract({"traceparent": traceparent, "tracestate": tracestate}, Context())
+        return _NO_TRACE
+    return _PROPAGATOR.extract({"traceparent": traceparent, "tracestate": tracestate}, _NO_TRACE)
 
 
 def client_interceptors() -> list[Any]:

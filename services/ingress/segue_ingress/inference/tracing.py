@@ -6,7 +6,7 @@ It records parameters and counts, never text. Stop sequences are left out too, a
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from opentelemetry.trace import Span, SpanKind
 
@@ -20,9 +20,15 @@ from segue_ingress.inference.request import InferenceRequest
 _SAMPLING_PARAMETERS = ("temperature", "top_p", "top_k", "presence_penalty", "frequency_penalty")
 
 
-@contextmanager
-def inference_span(request: InferenceRequest, model: str, response_id: str, *, stream: bool) -> Iterator[Span]:
+def inference_span(
+    request: InferenceRequest, model: str, response_id: str, *, stream: bool
+) -> AbstractContextManager[Span]:
     """Run a block in the span that covers all of a request's choices and attempts."""
+    return _recorded_span(request, model, response_id, stream=stream) if telemetry.is_enabled() else telemetry.NO_SPAN
+
+
+@contextmanager
+def _recorded_span(request: InferenceRequest, model: str, response_id: str, *, stream: bool) -> Iterator[Span]:
     operation = "chat" if isinstance(request.input, Conversation) else "text_completion"
     attributes: dict[str, str | bool | int | float] = {
         "gen_ai.operation.name": operation,
@@ -52,6 +58,8 @@ def inference_span(request: InferenceRequest, model: str, response_id: str, *, s
 
 def record_response(span: Span, finished: Sequence[Finished], choices_per_prompt: int, *, stream: bool) -> None:
     """Add the finish reasons and token counts. As in a response's `usage`, each prompt counts once."""
+    if not span.is_recording():
+        return
     by_prompt = [finished[start : start + choices_per_prompt] for start in range(0, len(finished), choices_per_prompt)]
     # A prompt's later choices reuse the KV cache of its first, so the smallest hit is the prompt's own.
     cached_tokens = sum(min(choice.cached_tokens for choice in choices) for choices in by_prompt)
