@@ -61,7 +61,11 @@ class Logger:
 
     def _log(self, level: int, event: str, error: BaseException | None, fields: Mapping[str, object]) -> None:
         if self._inner.isEnabledFor(level):
-            self._inner.log(level, "%s", event, exc_info=error, extra={"segue_fields": fields})
+            # `logging.Logger.log` would search the stack for the caller's file and line, which no format shows.
+            exc_info = (type(error), error, error.__traceback__) if error is not None else None
+            record = logging.LogRecord(self._inner.name, level, "", 0, event, (), exc_info)
+            record.segue_fields = fields
+            self._inner.handle(record)
 
 
 class RateLimitedLogger:
@@ -174,12 +178,13 @@ def _redacted_fields(record: logging.LogRecord) -> dict[str, object]:
     redacted: dict[str, object] = {}
     for key, value in fields.items():
         name = f"{key}_" if key in _RESERVED else key  # A field must not replace a part of the line itself.
-        redacted[name] = "[withheld]" if key.lower() in _REDACTED_FIELDS else _to_scalar(value)
+        if key.lower() in _REDACTED_FIELDS:
+            redacted[name] = "[withheld]"
+        elif value is None or isinstance(value, (int, float)):
+            redacted[name] = value
+        else:
+            redacted[name] = redact(str(value))
     return redacted
-
-
-def _to_scalar(value: object) -> object:
-    return value if value is None or isinstance(value, bool | int | float) else redact(str(value))
 
 
 def _trace_ids() -> dict[str, object]:
@@ -203,6 +208,7 @@ class _JsonFormatter(logging.Formatter):
     def __init__(self, service: str) -> None:
         super().__init__()
         self._service = service
+        self._encoder = json.JSONEncoder(ensure_ascii=False, check_circular=False)
 
     def format(self, record: logging.LogRecord) -> str:
         timestamp = datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat(timespec="milliseconds")
@@ -218,7 +224,7 @@ class _JsonFormatter(logging.Formatter):
         error = _format_exception(record)
         if error is not None:
             line["exception"] = error
-        return json.dumps(line, ensure_ascii=False)
+        return self._encoder.encode(line)
 
 
 class _ConsoleFormatter(logging.Formatter):
