@@ -23,12 +23,11 @@ A submission that fails raises `ApiError`, which ends the answer, or one of thes
     _ImagesLostError      Have the sink upload the images again or replace them with text notes, and submit again.
 
 A router sends a `Delivery` with the first tokens of each attempt, and another at the end. The request's task handles
-these. The token runs in between are the hot path. They reach the caller's `TokenSink` through `_Answer.take_run`, which
-is called from two tasks:
+these. The token runs in between are the hot path. They reach the caller's `TokenSink` in one of two tasks:
 
-- Normally the tunnel's reader calls it as a callback, while the request's task sleeps in `route.receive`.
+- Normally the tunnel's reader calls `_Answer.take_run`, while the request's task sleeps in `route.receive`.
 - If the sink is blocked or the request's task is busy, the run waits in the route's bounded buffer. The request's task
-  receives it later, and calls `take_run` itself.
+  receives it later.
 
 Each submission has a trace span named `generate`, which links to the span of the submission before it.
 """
@@ -37,6 +36,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -191,7 +191,7 @@ class _Answer:
         router_losses: The routers lost since one of them last delivered `CRASH_RESET_TOKENS` tokens.
         recovered_images: The digests of the images that have been recovered once.
         timeout: The current slice's deadline for its next token.
-        renewed_at: When that deadline was last moved, by the event loop's clock.
+        renewed_at: When that deadline was last moved, by `time.monotonic`.
         span_links: The links of the next submission's trace span: none at first, and then the previous one's span.
     """
 
@@ -219,17 +219,17 @@ class _Answer:
                 shared.logprobs = delivery.prompt_logprobs
                 shared.computed.set()
             await self.sink.start(shared.logprobs or delivery.prompt_logprobs)
-        self._pass_on(tokens, logprobs)
+        self.pass_on(tokens, logprobs)
 
     def take_run(self, payload: bytes) -> bool:
         """Pass the payload's tokens on if it is a token run and the sink is not blocked. Return whether it did.
 
-        This may run in the tunnel's reader, so it must not block. An exception then comes out of `route.receive`.
+        This runs in the tunnel's reader, so it must not block. An exception then comes out of `route.receive`.
         """
         run = AttachMessage.FromString(payload).run
         if not run.tokens or self.sink.blocked:
             return False
-        self._pass_on(*self.progress.add(run))
+        self.pass_on(*self.progress.add(run))
         return True
 
     def apply_thinking_budget(self) -> None:
@@ -279,12 +279,13 @@ class _Answer:
         Moving a timer is too slow to do for every token. It is moved at most once in half of `_DEADLINE_SLACK_S`, and
         the slack that is added to the deadline makes up for that.
         """
-        now = asyncio.get_running_loop().time()
+        now = time.monotonic()
         if now - self.renewed_at >= _DEADLINE_SLACK_S / 2 and not self.timeout.expired():
-            self.timeout.reschedule(now + self.progress.request.deadline_ms / 1_000 + _DEADLINE_SLACK_S)
+            timeout_s = self.progress.request.deadline_ms / 1_000 + _DEADLINE_SLACK_S
+            self.timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
             self.renewed_at = now
 
-    def _pass_on(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
+    def pass_on(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
         """Give the sink new tokens, and end the slice where the tenant's limit or a thinking budget runs out.
 
         `progress` has recorded all of `tokens` already, so any that are beyond such a limit are taken back from it.
@@ -402,6 +403,7 @@ class RouterClient:
         try:
             async with asyncio.timeout(timeout_s + _DEADLINE_SLACK_S) as timeout:
                 answer.timeout = timeout  # `renew_deadline` postpones it as tokens arrive.
+                answer.renewed_at = time.monotonic()
                 await self._run_with_failover(answer)
         except TimeoutError:
             if timeout.expired():
@@ -526,10 +528,11 @@ class RouterClient:
                 # The tunnel's reader offers each message to `take_run`. Only those that it declines arrive here.
                 payload = await route.receive(intercept=answer.take_run)
                 await answer.sink.drain()
-                if answer.take_run(payload):  # The run had to wait in the route's buffer.
-                    continue
-                delivery = AttachMessage.FromString(payload).delivery
-                if delivery.HasField("tokens"):
+                message = AttachMessage.FromString(payload)
+                delivery = message.delivery
+                if message.run.tokens:  # The run had to wait in the route's buffer.
+                    answer.pass_on(*progress.add(message.run))
+                elif delivery.HasField("tokens"):
                     await answer.take_delivery(delivery.tokens)
                 elif delivery.WhichOneof("event"):  # Unknown message types from a newer router are ignored.
                     route.close(CloseReason.DONE)
@@ -542,10 +545,11 @@ class RouterClient:
         except (DecodeError, DeliveryGapError) as error:
             raise _RouterLostError(str(error)) from None
         finally:
-            # Cancel the request if the route is still open. If the message cannot be sent, the close has that effect.
-            with suppress(RouteClosedError, ChannelFullError):
-                route.try_send(AttachMessage(cancel={"request_id": progress.request.request_id}).SerializeToString())
-            route.close(CloseReason.CANCELLED)
+            if route.closed is None:
+                cancel = AttachMessage(cancel={"request_id": progress.request.request_id})
+                with suppress(RouteClosedError, ChannelFullError):  # The close alone cancels the request too.
+                    route.try_send(cancel.SerializeToString())
+                route.close(CloseReason.CANCELLED)
 
     def _classify_close(self, error: RouteClosedError, *, received_tokens: bool) -> Exception:
         """Return the exception to raise for a route that closed before the submission's last delivery."""

@@ -112,13 +112,7 @@ class RouterTunnels:
         Raises:
             NoRouterError: If no router is connected within `timeout_s`.
         """
-        with suppress(TimeoutError):
-            async with silence_timeout(timeout_s):  # It does not count time for which this process is stalled.
-                while not any(tunnel.closed is None for tunnel in self._up):
-                    await self._changed.wait()
-        live = [tunnel for tunnel in self._up if tunnel.closed is None]
-        if not live:
-            raise NoRouterError(f"none of the routers {', '.join(self._routers)} was connected within {timeout_s:g} s")
+        live = self._live() or await self._wait_for_live(timeout_s)
 
         # Each filter is skipped if it would leave no tunnel. The last one removes degraded tunnels, whose
         # `health.reasons` lists a problem such as slow pings.
@@ -129,6 +123,19 @@ class RouterTunnels:
             return prefer
         self._round_robin += 1
         return candidates[self._round_robin % len(candidates)]
+
+    def _live(self) -> list[Tunnel]:
+        return [tunnel for tunnel in self._up if tunnel.closed is None]
+
+    async def _wait_for_live(self, timeout_s: float) -> list[Tunnel]:
+        with suppress(TimeoutError):
+            async with silence_timeout(timeout_s):  # It does not count time for which this process is stalled.
+                while not self._live():
+                    await self._changed.wait()
+        live = self._live()
+        if not live:
+            raise NoRouterError(f"none of the routers {', '.join(self._routers)} was connected within {timeout_s:g} s")
+        return live
 
     async def _resolve(self) -> dict[str, str]:
         """Map every router address to its hostname. A hostname whose lookup fails keeps its previous addresses."""
@@ -154,7 +161,7 @@ class RouterTunnels:
         silent_routers = SilentRouters(_SILENCE_CHECK_S)
         while True:
             await asyncio.sleep(_SILENCE_CHECK_S)
-            router_by_tunnel = {tunnel: tunnel.peer for tunnel in self._up if tunnel.closed is None}
+            router_by_tunnel = {tunnel: tunnel.peer for tunnel in self._live()}
             for tunnel in silent_routers.check(router_by_tunnel):
                 silence_s = tunnel.health.silence_s(tunnel.now())
                 tunnel.close(CloseReason.PEER_LOST, f"silent for {silence_s:.1f} s while another router responded")
