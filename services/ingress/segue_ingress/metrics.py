@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+import math
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate
 
-from prometheus_client import CollectorRegistry, Counter, Histogram
+from prometheus_client import CollectorRegistry
+from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+from prometheus_client.utils import floatToGoString
 
 from segue.counters import counter, counter_by, gauge
 
@@ -34,8 +41,37 @@ class RequestCounters:
     )
 
 
-class RequestMetrics:
-    """The request counters and latency histograms of one ingress process.
+class Latencies:
+    """A histogram of seconds. That of `prometheus_client` takes locks, and is too slow to update for every token."""
+
+    def __init__(self, bounds: Sequence[float]) -> None:
+        self.total_s = 0.0
+        self._bounds = (*bounds, math.inf)
+        self._counts = [0] * len(self._bounds)
+
+    def observe(self, seconds: float, samples: int = 1) -> None:
+        self._counts[bisect_left(self._bounds, seconds)] += samples
+        self.total_s += seconds * samples
+
+    def buckets(self) -> list[tuple[str, float]]:
+        """Return each bound as Prometheus writes it, with the number of samples up to it."""
+        return list(zip(map(floatToGoString, self._bounds), accumulate(self._counts), strict=True))
+
+
+@dataclass
+class _ModelSeries:
+    """The series with one value of `model_name`."""
+
+    requests: Counter[tuple[str, int]] = field(default_factory=Counter)  # By endpoint and status.
+    prompt_tokens: int = 0
+    cached_tokens: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(_TIERS, 0)))  # By tier.
+    generation_tokens: int = 0
+    ttft: Latencies = field(default_factory=lambda: Latencies(_TTFT_BUCKETS))
+    inter_token: Latencies = field(default_factory=lambda: Latencies(_INTER_TOKEN_BUCKETS))
+
+
+class RequestMetrics(Collector):
+    """The request counters and latency histograms of one ingress process. Use it from the event loop only.
 
     The label `model_name` is the name of a model that is served now, or else empty. Clients can therefore not create
     series, and those of a removed model disappear with it.
@@ -43,80 +79,74 @@ class RequestMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.counters = RequestCounters()
-        self._models: set[str] = set()
-        self._requests = Counter(
-            "segue_ingress_requests",
-            "Requests by endpoint and status",
-            [_MODEL_LABEL, "endpoint", "code"],
-            registry=registry,
-        )
-        self._prompt_tokens = Counter(
-            "segue_ingress_prompt_tokens", "Prompt tokens of finished requests", [_MODEL_LABEL], registry=registry
-        )
-        self._cached_tokens = Counter(
-            "segue_ingress_prompt_tokens_cached",
-            "Prompt tokens whose KV cache was reused",
-            [_MODEL_LABEL, "tier"],
-            registry=registry,
-        )
-        self._generation_tokens = Counter(
-            "segue_ingress_generation_tokens",
-            "Generated tokens of finished requests",
-            [_MODEL_LABEL],
-            registry=registry,
-        )
-        self._ttft = Histogram(
-            "segue_ingress_time_to_first_token_seconds",
-            "Time from submission to a router until the first token",
-            [_MODEL_LABEL],
-            buckets=_TTFT_BUCKETS,
-            registry=registry,
-        )
-        self._inter_token = Histogram(
-            "segue_ingress_inter_token_latency_seconds",
-            "Time between tokens of a stream",
-            [_MODEL_LABEL],
-            buckets=_INTER_TOKEN_BUCKETS,
-            registry=registry,
-        )
+        self._served: dict[str, _ModelSeries] = {}
+        self._unnamed = _ModelSeries()
+        registry.register(self)
 
     def set_models(self, names: Collection[str]) -> None:
         """Delete the series of models that are no longer served, and start those of new models at 0.
 
         Prometheus misses the first increase of a series that did not start at 0.
         """
-        by_model_only = (self._prompt_tokens, self._generation_tokens, self._ttft, self._inter_token)
-        served = set(names)
-        for name in self._models - served:
-            for metric in (*by_model_only, self._cached_tokens, self._requests):
-                metric.remove_by_labels({_MODEL_LABEL: name})
-        for name in served - self._models:  # Looking a series up with `labels` creates it.
-            for metric in by_model_only:
-                metric.labels(name)
-            for tier in _TIERS:
-                self._cached_tokens.labels(name, tier)
-        self._models = served
+        self._served = {name: self._served.get(name) or _ModelSeries() for name in names}
 
-    def ttft(self, model: str) -> Histogram:
-        return self._ttft.labels(self._label(model))
+    def ttft(self, model: str) -> Latencies:
+        return self._series(model).ttft
 
-    def inter_token(self, model: str) -> Histogram:
-        return self._inter_token.labels(self._label(model))
+    def inter_token(self, model: str) -> Latencies:
+        return self._series(model).inter_token
 
     def count_request(self, endpoint: str, status: int, model: str | None) -> None:
-        self._requests.labels(self._label(model), endpoint, str(status)).inc()
+        self._series(model or "").requests[endpoint, status] += 1
 
     def count_tokens(self, model: str, *, prompt: int, generated: int) -> None:
-        self._prompt_tokens.labels(self._label(model)).inc(prompt)
-        self._generation_tokens.labels(self._label(model)).inc(generated)
+        series = self._series(model)
+        series.prompt_tokens += prompt
+        series.generation_tokens += generated
 
     def count_cache_hits(self, model: str, cached_tokens: int, restored_by_tier: Mapping[str, int]) -> None:
         """Count a request's cached tokens by tier. Tokens that were not restored were already on the device."""
-        label = self._label(model)
-        resident_tokens = max(0, cached_tokens - sum(restored_by_tier.values()))
-        self._cached_tokens.labels(label, "gpu").inc(resident_tokens)
+        by_tier = self._series(model).cached_tokens
+        by_tier["gpu"] += max(0, cached_tokens - sum(restored_by_tier.values()))
         for tier, tokens in restored_by_tier.items():
-            self._cached_tokens.labels(label, tier).inc(tokens)
+            by_tier[tier] += tokens
 
-    def _label(self, model: str | None) -> str:
-        return model if model is not None and model in self._models else ""
+    def collect(self) -> list[Metric]:
+        """Return the metrics for a scrape."""
+        by_model = [_MODEL_LABEL]
+        requests = CounterMetricFamily(
+            "segue_ingress_requests", "Requests by endpoint and status", labels=[*by_model, "endpoint", "code"]
+        )
+        prompt_tokens = CounterMetricFamily(
+            "segue_ingress_prompt_tokens", "Prompt tokens of finished requests", labels=by_model
+        )
+        cached_tokens = CounterMetricFamily(
+            "segue_ingress_prompt_tokens_cached", "Prompt tokens whose KV cache was reused", labels=[*by_model, "tier"]
+        )
+        generation_tokens = CounterMetricFamily(
+            "segue_ingress_generation_tokens", "Generated tokens of finished requests", labels=by_model
+        )
+        ttft = HistogramMetricFamily(
+            "segue_ingress_time_to_first_token_seconds",
+            "Time from submission to a router until the first token",
+            labels=by_model,
+        )
+        inter_token = HistogramMetricFamily(
+            "segue_ingress_inter_token_latency_seconds", "Time between tokens of a stream", labels=by_model
+        )
+
+        for name, series in {**self._served, "": self._unnamed}.items():
+            for (endpoint, status), count in series.requests.items():
+                requests.add_metric([name, endpoint, str(status)], count)
+            # Tokens lack a name only if a request has outlasted its model. Until then, a dashboard shows no such row.
+            if name or series.prompt_tokens or series.ttft.total_s:
+                prompt_tokens.add_metric([name], series.prompt_tokens)
+                for tier, tokens in series.cached_tokens.items():
+                    cached_tokens.add_metric([name, tier], tokens)
+                generation_tokens.add_metric([name], series.generation_tokens)
+                ttft.add_metric([name], series.ttft.buckets(), series.ttft.total_s)
+                inter_token.add_metric([name], series.inter_token.buckets(), series.inter_token.total_s)
+        return [requests, prompt_tokens, cached_tokens, generation_tokens, ttft, inter_token]
+
+    def _series(self, model: str) -> _ModelSeries:
+        return self._served.get(model, self._unnamed)

@@ -5,8 +5,8 @@
     finished = await generation.run(response_id, on_event)        # Generate its choices, and report their events.
 
 A request has `n` choices for each of its prompts. They are ordered by prompt, so with `n=2`, choices 0 and 1 answer the
-first prompt, and choices 2 and 3 the second. Each choice is a separate request to the routers, and runs in its own
-task. Its tokens take this path:
+first prompt, and choices 2 and 3 the second. Each choice is a separate request to the routers. If there are several,
+each runs in its own task. A choice's tokens take this path:
 
     RouterClient.generate -> _ChoiceRun.add -> ChoiceOutput.feed -> on_event -> the client's socket
 
@@ -21,11 +21,9 @@ import asyncio
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-
-from prometheus_client import Histogram
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue.service.logs import get_logger
@@ -48,7 +46,7 @@ from segue_ingress.inference.serving_details import serving_details
 from segue_ingress.inference.thinking import ThinkingBudget, plan_budget
 from segue_ingress.inference.tracing import inference_span, record_response
 from segue_ingress.limits import BYTES_PER_TOKEN, measure_objects, offload
-from segue_ingress.metrics import RequestCounters, RequestMetrics
+from segue_ingress.metrics import Latencies, RequestCounters, RequestMetrics
 from segue_ingress.parsing.copied_markup import find_prompt_markup
 from segue_ingress.tenants import Tenant
 from segue_ingress.tenants.quota import RequestGrants
@@ -291,24 +289,43 @@ class Generation:
                 self.api.demand.count_ended(self.model.name, shed=shed)
 
     async def _run_choices(self, runs: Sequence[_ChoiceRun], *, stream: bool) -> list[Finished]:
-        slots = ChoiceSlots(self.tenant.id, self.api.tenants.quota(self.tenant), self.api.choice_slots)
-        tasks = []
         try:
             async with asyncio.TaskGroup() as group:
-                keep_alive = group.create_task(self._keep_alive(runs)) if stream else None
-                # Choices start in order. A prompt's first choice thus gets a slot before the choices that wait for it.
-                for run in runs:
-                    await slots.acquire()
-                    tasks.append(group.create_task(run.generate()))
-                    tasks[-1].add_done_callback(lambda _: slots.release())
-                await asyncio.wait(tasks)
-                if keep_alive:
-                    keep_alive.cancel()
+                with self._keeping_alive(runs, group) if stream else nullcontext():
+                    return [await runs[0].generate()] if len(runs) == 1 else await self._run_in_tasks(runs, group)
         except BaseExceptionGroup as failures:
             # The client gets one error, and an `ApiError` explains more than any other.
             api_errors = (error for error in failures.exceptions if isinstance(error, ApiError))
             raise next(api_errors, failures.exceptions[0]) from None
+
+    async def _run_in_tasks(self, runs: Sequence[_ChoiceRun], group: asyncio.TaskGroup) -> list[Finished]:
+        slots = ChoiceSlots(self.tenant.id, self.api.tenants.quota(self.tenant), self.api.choice_slots)
+        tasks = []
+        # Choices start in order. A prompt's first choice thus gets a slot before the choices that wait for it.
+        for run in runs:
+            await slots.acquire()
+            tasks.append(group.create_task(run.generate()))
+            tasks[-1].add_done_callback(lambda _: slots.release())
+        await asyncio.wait(tasks)
         return [task.result() for task in tasks]
+
+    @contextmanager
+    def _keeping_alive(self, runs: Sequence[_ChoiceRun], group: asyncio.TaskGroup) -> Iterator[None]:
+        """Run `_keep_alive` during the block. Its task starts after the first interval, so a short answer has none."""
+        task: asyncio.Task[None] | None = None
+
+        def start() -> None:
+            nonlocal task
+            with suppress(RuntimeError):  # A choice has just failed, so the group takes no more tasks.
+                task = group.create_task(self._keep_alive(runs))
+
+        timer = asyncio.get_running_loop().call_later(self.api.settings.stream_keep_alive_s, start)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            if task is not None:
+                task.cancel()
 
     async def _keep_alive(self, runs: Sequence[_ChoiceRun]) -> None:
         """Send `KeepAlive` whenever the stream has been silent for an interval.
@@ -317,7 +334,6 @@ class Generation:
         """
         response = self.exchange.response
         interval_s = self.api.settings.stream_keep_alive_s
-        await asyncio.sleep(interval_s)
         while True:
             due_in_s = response.flushed_at + interval_s - time.monotonic()
             if due_in_s > 0:
@@ -359,7 +375,7 @@ class _ChoiceRun:
     first_token_at: float = 0.0
     last_token_at: float = 0.0
     longest_pause_s: float = 0.0
-    inter_token: Histogram = field(init=False)  # The model's series, which is too slow to look up for each token.
+    inter_token: Latencies = field(init=False)  # The model's series, which is too slow to look up for each token.
 
     def __post_init__(self) -> None:
         self.inter_token = self.generation.api.metrics.inter_token(self.generation.model.name)
@@ -451,9 +467,8 @@ class _ChoiceRun:
         if tokens_before:
             pause_s = now - self.last_token_at
             self.longest_pause_s = max(self.longest_pause_s, pause_s)
-            token_s = pause_s / len(tokens)
-            for _ in tokens:  # One sample for a whole batch would give slow steps, which arrive alone, too much weight.
-                self.inter_token.observe(token_s)
+            # One sample for a whole batch would give slow steps, which arrive alone, too much weight.
+            self.inter_token.observe(pause_s / len(tokens), samples=len(tokens))
         self.last_token_at = now
 
         if logprobs:
