@@ -35,6 +35,8 @@ from starlette.types import Scope
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from segue_ingress.http.write_batch import BatchedTransport, WriteBatch
+
 _STATE_KEY = "connection"
 _STALL_TIMEOUT_S = 30.0
 _LINGER_S = 1.0  # For how long after a response a stopped server still accepts the connection's next request.
@@ -149,8 +151,7 @@ class Connection(FlowControl):
 
         This bypasses uvicorn and h11, whose states it would not change. It does nothing once the connection is closing.
         """
-        if not self._transport.is_closing():
-            self._transport.write(b"%x\r\n%b\r\n" % (len(data), data) if self._parser.accepts_chunked else data)
+        self._transport.write(b"%x\r\n%b\r\n" % (len(data), data) if self._parser.accepts_chunked else data)
 
     def closes_in_mid_upload(self) -> bool:
         """Return whether a response would end the connection while the client is still sending its body."""
@@ -248,10 +249,13 @@ class BoundedProtocol(H11Protocol):
     conn: _BoundedParser
     flow: Connection
 
-    def __init__(self, *, table: ConnectionTable, is_stopping: Callable[[], bool], **options: Any) -> None:
+    def __init__(
+        self, *, table: ConnectionTable, writes: WriteBatch, is_stopping: Callable[[], bool], **options: Any
+    ) -> None:
         super().__init__(**options)
         self.conn = _BoundedParser(is_stopping)
         self._table = table
+        self._writes = writes
         self._stall_timer: asyncio.TimerHandle | None = None
         self._linger_until = 0.0
         self._is_shutting_down = False
@@ -261,6 +265,8 @@ class BoundedProtocol(H11Protocol):
         return self.cycle is None or self.cycle.response_complete or self.transport.is_closing()
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        self._output = BatchedTransport(transport, self._writes, max_bytes=_WRITE_BUFFER_BYTES)
+        transport = cast("asyncio.Transport", self._output)
         super().connection_made(transport)
         transport.set_write_buffer_limits(_WRITE_BUFFER_BYTES)
         self.flow = Connection(transport, self.conn, on_change=self._update_table, evict=self._evict)
@@ -284,6 +290,9 @@ class BoundedProtocol(H11Protocol):
         if self.cycle is not previous_request or self.conn.has_pipelined_requests:
             self._update_table()
 
+    def eof_received(self) -> None:
+        self._output.flush()  # The transport closes itself next.
+
     def connection_lost(self, exc: Exception | None) -> None:
         self._mark_lost_and_unregister()
         self._unset_keepalive_if_required()  # after a reset, uvicorn's timer would keep the buffers alive
@@ -301,6 +310,7 @@ class BoundedProtocol(H11Protocol):
         self._update_table()
 
     def on_response_complete(self) -> None:
+        self._output.flush()
         self.cycle.body = bytearray()  # Free the unread part of a rejected body.
         self._idle_timer.cancel()
         self._start_idle_timer()
@@ -364,7 +374,8 @@ class BoundedProtocol(H11Protocol):
             self._table.buffering.victim()._evict()
 
     def _evict(self) -> None:
-        """Close the connection at once, and discard its unsent output."""
+        """Close the connection at once, and discard the output that the kernel does not take."""
+        self._output.flush()
         self._mark_lost_and_unregister()
         if self.cycle is not None:
             self.cycle.disconnected = True  # The handler may run before `connection_lost` does.

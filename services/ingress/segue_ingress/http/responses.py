@@ -1,7 +1,7 @@
 """Write an HTTP response, either one JSON document or a stream of server-sent events (SSE).
 
-A stream adds the events of a batch of tokens and then calls `flush`, which writes them straight to the socket. Those
-steps run for every token, so none of them is a coroutine.
+A stream adds the events of a batch of tokens and then calls `flush`, which passes them straight to the connection.
+Those steps run for every token, so none of them is a coroutine.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class ResponseWriter:
         self._events.append(to_json(text).join(template.parts))
 
     def flush(self) -> None:
-        """Write the added events to the open stream. The system call costs more than all else that a token needs."""
+        """Write the added events to the open stream."""
         if self._events:
             data = b"".join(self._events)
             self.connection.write_body(data if data.isascii() else _escape_line_breaks(data))

@@ -17,6 +17,7 @@ from segue import portability
 from segue.service.errors import StartError
 from segue.sockets import create_listener
 from segue_ingress.http.connection import BoundedProtocol, ConnectionTable
+from segue_ingress.http.write_batch import WriteBatch
 
 _BACKLOG = 2_048
 _SEND_BUFFER_BYTES = 256 << 10
@@ -86,7 +87,9 @@ class HttpServer:
         self.port = int(self._socket.getsockname()[1])
         self.target = f"{listen.rpartition(':')[0]}:{self.port}"
         max_connections = min(max_requests + _SPARE_CONNECTIONS, descriptors_for_connections())
-        protocol = partial(BoundedProtocol, table=ConnectionTable(max_connections), is_stopping=is_stopping)
+        protocol = partial(
+            BoundedProtocol, table=ConnectionTable(max_connections), writes=WriteBatch(), is_stopping=is_stopping
+        )
         self._server = _Server(
             uvicorn.Config(
                 app,
