@@ -46,9 +46,14 @@ class StrictCalls:
                 tool = self._tools.get(delta.name)
                 self._open_call = _OpenCall(tool) if tool and tool.strict else None
             elif self._open_call and isinstance(delta, ToolCallArguments):
-                replacement = self._open_call.add(delta.text)
-                if replacement is not None:
-                    self.violated_keyword = self._open_call.violated_keyword
+                arguments = self._open_call.add(delta.text)
+                if arguments is None:
+                    continue
+                schema = self._open_call.schema
+                keyword = violated_keyword(arguments, schema)
+                if keyword is not None:
+                    self.violated_keyword = keyword
+                    replacement = delta.text[:-1] + retraction(arguments[:-1], schema)
                     return [*deltas[:position], ToolCallArguments(delta.index, replacement)]
         return deltas
 
@@ -57,23 +62,16 @@ class _OpenCall:
     """Collects a call's arguments, and finds their closing brace."""
 
     def __init__(self, tool: JsonSchema) -> None:
-        self.violated_keyword: str | None = None
-        self._schema = tool.schema
+        self.schema = tool.schema
         self._pieces: list[str] = []
         self._scanned_pieces = 0
         self._open_braces = 0
         self._in_string = False
 
     def add(self, text: str) -> str | None:
-        """Add more arguments. If that completes invalid ones, return the text to send instead."""
+        """Add more arguments. If that completes them, return them all."""
         self._pieces.append(text)
-        if not text.endswith("}") or not self._is_closed():
-            return None
-        arguments = "".join(self._pieces)
-        self.violated_keyword = violated_keyword(arguments, self._schema)
-        if self.violated_keyword is None:
-            return None
-        return text[:-1] + retraction(arguments[:-1], self._schema)
+        return "".join(self._pieces) if text.endswith("}") and self._is_closed() else None
 
     def _is_closed(self) -> bool:
         for found in _ESCAPE_QUOTE_OR_BRACE.findall("".join(self._pieces[self._scanned_pieces :])):
