@@ -26,6 +26,7 @@ from segue_ingress.parsing.nesting import DoubtfulCallError
 from segue_ingress.parsing.scanner import Sink
 from segue_ingress.parsing.value_types import Schema, is_declared, parameter_names, type_of
 
+_ENCODER = json.JSONEncoder(ensure_ascii=False)  # `json.dumps` would create one for each token.
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 # Templates that print a value with Jinja's `string` filter teach the model Python's spelling.
 _CONSTANTS = {"true": "true", "True": "true", "false": "false", "False": "false", "null": "null", "None": "null"}
@@ -144,7 +145,7 @@ def number_or_constant(word: str) -> str | None:
 
 def json_string(text: str) -> str:
     """Return `text` as a JSON string, with its quotes."""
-    return json.dumps(text, ensure_ascii=False)
+    return _ENCODER.encode(text)
 
 
 def json_escape(text: str) -> str:

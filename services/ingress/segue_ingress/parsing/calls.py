@@ -33,6 +33,7 @@ free, but a grammar takes over after each start marker.
 from __future__ import annotations
 
 import re
+from functools import cached_property
 from typing import Protocol
 
 from pydantic_core import from_json
@@ -145,13 +146,6 @@ class CallReader:
         self._start_is_token = scanner.sentinels.has_token(call_format.start_marker)
         self.head_is_token = bool(self.head_start) and scanner.sentinels.has_token(before_name)
 
-        # The readers of arguments. Models fall back on JSON even in a format with tags.
-        self._json = JsonReader(scanner, call_format, stops=[self._tail, self._end_marker, self.start])
-        self._tagged: TaggedReader | None = None
-        if isinstance(call_format.arguments, TaggedArguments):
-            # A dry run must not stop at copied markup, or the rest of the copy would be read as calls of its own.
-            self._tagged = TaggedReader(scanner, call_format, prompt_markup=() if dry_run else plan.prompt_markup)
-
         # The state of the parse.
         self.after_block = False
         self.is_enclosed = False
@@ -163,6 +157,21 @@ class CallReader:
         self._repair_position: int | None = None
         self._open_call: Arguments | None = None
         self._calls_end = 0  # The position after the latest call's markup.
+
+    # The readers of arguments, which an answer without a call never needs.
+
+    @cached_property
+    def _json(self) -> JsonReader:
+        """Models fall back on JSON even in a format with tags."""
+        return JsonReader(self._scanner, self._format, stops=[self._tail, self._end_marker, self.start])
+
+    @cached_property
+    def _tagged(self) -> TaggedReader | None:
+        if not isinstance(self._format.arguments, TaggedArguments):
+            return None
+        # A dry run must not stop at copied markup, or the rest of the copy would be read as calls of its own.
+        prompt_markup = () if self._dry_run else self._plan.prompt_markup
+        return TaggedReader(self._scanner, self._format, prompt_markup)
 
     def read_blocks(self, *, bare: bool = False, allow_head_start: bool = True) -> Reading[int]:
         """Report the calls in the blocks that come next, if any, and leave the scanner after them.

@@ -63,7 +63,8 @@ class DeltaBuilder:
 
     def pop_deltas(self) -> list[Delta]:
         """Return the deltas since the last time."""
-        self._join_text()
+        if self._unjoined_text:
+            self._join_text()
         deltas = self._deltas
         self._deltas = []
         return deltas
@@ -134,10 +135,12 @@ class DeltaBuilder:
 
     def _add(self, delta: TextDelta | ReasoningDelta | ToolCallArguments) -> None:
         """Append a delta, or merge it into the last one if they have the same type."""
-        if self._deltas and isinstance(self._deltas[-1], type(delta)):
-            self._unjoined_text.append(delta.text)
-        elif delta.text:
+        if self._deltas:
+            if isinstance(self._deltas[-1], type(delta)):
+                self._unjoined_text.append(delta.text)
+                return
             self._join_text()
+        if delta.text:
             self._deltas.append(delta)
 
     def _join_text(self) -> None:

@@ -91,14 +91,17 @@ class Scanner:
         self.position = 0
         self.cut_short = False
         self.is_looking_ahead = False
-        self._queue: deque[str] = deque()  # The text after `unread`.
+        self._queue: deque[str] = deque()  # The text after `unread`. No segment is empty.
         self._closed = False
         self._consumed: list[str] = []  # The text since the last `mark`, which `rewind` can restore.
         self._lookahead_budget = _LOOKAHEAD_BUDGET
 
     def feed(self, text: str) -> None:
         """Append to the text."""
-        self._queue += [text] if len(text) <= _SEGMENT_CHARACTERS else _segments(text)
+        if len(text) > _SEGMENT_CHARACTERS:
+            self._queue += _segments(text)
+        elif text:
+            self._queue.append(text)
 
     def close(self, *, cut_short: bool) -> None:
         """End the text."""
@@ -111,7 +114,10 @@ class Scanner:
         >>> Scanner(Sentinels(markers=[])).pattern('<invoke name="')
         ('<invoke', 'name=', '"')
         """
-        return tuple(word for literal in literals for word in _WORD.findall(self.sentinels.encode(literal)))
+        words: list[str] = []
+        for literal in literals:
+            words += _WORD.findall(self.sentinels.encode(literal))
+        return tuple(words)
 
     def advance(self, length: int) -> str:
         """Consume and return characters of `unread`."""
@@ -171,8 +177,8 @@ class Scanner:
 
     def peek(self) -> Reading[str]:
         """Return the next character without consuming it, or an empty string at the end."""
-        while not self.unread and (yield from self._extend()):
-            pass
+        if not self.unread:
+            yield from self._extend()
         return self.unread[:1]
 
     def look(self, regex: re.Pattern[str], start: int = 0) -> Reading[str]:
@@ -268,22 +274,27 @@ class Scanner:
         """
         possible_stop = _first_word_regex(tuple(stops))
         held_space = ""
-        while (limit is None or self.position < limit) and (yield from self.peek()):
-            if possible_stop.match(self.unread) and (yield from self.at(*stops)):
-                if held_space:
-                    self.rewind(self.position - len(held_space))
-                return True
+        while (limit is None or self.position < limit) and (self.unread or (yield from self._extend())):
+            found = possible_stop.search(self.unread)
+            if found and found.start() == 0:
+                if (yield from self.at(*stops)):
+                    if held_space:
+                        self.rewind(self.position - len(held_space))
+                    return True
+                found = possible_stop.search(self.unread, 1)
 
             # No stop begins at the first character, so consume up to the next place where one could.
-            found = possible_stop.search(self.unread, 1)
             end = found.start() if found else len(self.unread)
             text = held_space + self.advance(end if limit is None else min(end, limit - self.position))
 
             # With `trim`, hold back up to `_MAX_GAP` of trailing whitespace until it is known whether a stop follows.
-            sent_length = max(len(text.rstrip()), len(text) - _MAX_GAP) if trim else len(text)
-            if sent_length:
-                sink(text[:sent_length])
-            held_space = text[sent_length:]
+            held_space = ""
+            if trim and text[-1].isspace():
+                sent_length = max(len(text.rstrip()), len(text) - _MAX_GAP)
+                held_space = text[sent_length:]
+                text = text[:sent_length]
+            if text:
+                sink(text)
 
         if held_space:
             sink(held_space)
@@ -297,7 +308,7 @@ class Scanner:
 
     def copy_rest(self, sink: Sink) -> Reading[None]:
         """Pass all remaining text to `sink`. This ends the parse, so it does not update `position`."""
-        while (yield from self.peek()):
+        while self.unread or (yield from self._extend()):
             text = self.unread
             self.unread = ""
             sink(text)
