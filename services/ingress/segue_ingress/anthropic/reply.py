@@ -68,6 +68,22 @@ class Reply:
     def feed(self, event: Event) -> Iterator[Json]:
         """Add `event` to the message and yield the stream events that report it."""
         match event:
+            case TextDelta():
+                if self._open_block is not _EMPTY_TEXT:
+                    yield from self._open(_EMPTY_TEXT)
+                self._open_text.write(event.text)
+                yield self._delta("text_delta", text=event.text)
+            case ReasoningDelta():
+                if self._open_block is not _EMPTY_THINKING:
+                    yield from self._open(_EMPTY_THINKING)
+                self._open_text.write(event.text)
+                if not self._omit_thinking:
+                    yield self._delta("thinking_delta", thinking=event.text)
+            case ToolCallStart():
+                yield from self._open({"type": "tool_use", "id": event.id, "name": event.name, "input": {}})
+            case ToolCallArguments(text=text):
+                self._open_text.write(text)
+                yield self._delta("input_json_delta", partial_json=text)
             case Started():
                 yield {"type": "message_start", "message": self.message | {"usage": _usage(event)}}
             case KeepAlive():
@@ -78,31 +94,13 @@ class Reply:
                     yield self._delta(kind, **{field: ""})
             case Finished():
                 yield from self._finish(event)
-            case TextDelta(text):
-                yield from self._open(_EMPTY_TEXT)
-                self._open_text.write(text)
-                yield self._delta("text_delta", text=text)
-            case ReasoningDelta(text):
-                yield from self._open(_EMPTY_THINKING)
-                self._open_text.write(text)
-                if not self._omit_thinking:
-                    yield self._delta("thinking_delta", thinking=text)
-            case ToolCallStart():
-                yield from self._open({"type": "tool_use", "id": event.id, "name": event.name, "input": {}})
-            case ToolCallArguments(text=text):
-                self._open_text.write(text)
-                yield self._delta("input_json_delta", partial_json=text)
 
     def _open(self, empty_block: Json) -> Iterator[Json]:
-        """Close the open block and start another, unless `empty_block` is the very object that is already open.
-
-        Text and thinking pass a constant, so their deltas continue the open block. Each tool call passes a new object.
-        """
-        if self._open_block is not empty_block:
-            yield from self._close()
-            self._open_block = empty_block
-            self._open_text = io.StringIO()
-            yield {"type": "content_block_start", "index": len(self._closed_blocks), "content_block": empty_block}
+        """Close the open block and start another."""
+        yield from self._close()
+        self._open_block = empty_block
+        self._open_text = io.StringIO()
+        yield {"type": "content_block_start", "index": len(self._closed_blocks), "content_block": empty_block}
 
     def _delta(self, kind: str, **fields: str) -> Json:
         return {"type": "content_block_delta", "index": len(self._closed_blocks), "delta": {"type": kind, **fields}}

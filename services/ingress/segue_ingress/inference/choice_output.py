@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from segue.contracts.v1.common_pb2 import PromptLogprobs, TokenLogprobs
 from segue_ingress.conversation.constraints import JsonSchema
-from segue_ingress.conversation.messages import Message, ToolCall
+from segue_ingress.conversation.messages import Message, ToolCall, TurnTokens
 from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.grammars.validation import violated_keyword
 from segue_ingress.inference.events import (
@@ -155,7 +155,14 @@ class ChoiceOutput:
         """Return the deltas that must precede an error, which retract an open tool call. This replaces `finish`."""
         return [] if self.ended_by_text else self._parser.abort()
 
-    def summarize(self, prompt_tokens: int, cached_tokens: int, details: Json) -> Finished:
+    def summarize(
+        self,
+        prompt_tokens: int,
+        cached_tokens: int,
+        details: Json,
+        prompt_logprobs: Sequence[Logprob] = (),
+        turn_tokens: TurnTokens | None = None,
+    ) -> Finished:
         """Return the choice's last event, after `finish`. The arguments are attributes of that event."""
         return Finished(
             message=self.message,
@@ -170,6 +177,8 @@ class ChoiceOutput:
             cached_tokens=cached_tokens,
             reasoning_tokens=self.reasoning_tokens,
             details=details,
+            prompt_logprobs=prompt_logprobs,
+            turn_tokens=turn_tokens,
         )
 
     def turn_ids(self, stop_ids: Sequence[int]) -> list[int]:

@@ -495,8 +495,9 @@ class _ChoiceRun:
             if progress.prompt != prompt.ids:  # `recover_images` has replaced a lost image with a text note.
                 prompt_ids = progress.prompt.tolist()
             details |= {"prompt_token_ids": prompt_ids, "token_ids": output.ids}
-        finished = output.summarize(len(progress.prompt), progress.cached_tokens, details)
-        return replace(finished, prompt_logprobs=self.prompt_logprobs, turn_tokens=self._cache_turn())
+        return output.summarize(
+            len(progress.prompt), progress.cached_tokens, details, self.prompt_logprobs, self._cache_turn()
+        )
 
     def _cache_turn(self) -> TurnTokens | None:
         """Keep a chat's exact token ids, which its next turn must repeat to hit the worker's prefix cache."""

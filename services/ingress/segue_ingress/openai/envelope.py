@@ -17,7 +17,7 @@ from segue_ingress.inference.custom_calls import CustomCall, CustomCallBuffer
 from segue_ingress.inference.events import Delta, Event, Finished, Json, KeepAlive, Logprob, Started
 from segue_ingress.inference.generation import Generation
 from segue_ingress.openai.request_fields import GenerationBody, StreamOptions
-from segue_ingress.parsing.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.parsing.deltas import ReasoningDelta, TextDelta, ToolCallArguments
 
 BYTES_PER_ECHOED_CHARACTER = 12  # up to four each in the choice, the JSON text and its encoding
 _FORCED_USAGE = StreamOptions(include_usage=True, continuous_usage_stats=True)
@@ -159,8 +159,12 @@ class ChunkStream:
         state = self._choices[index]
         match event:
             # The fast path, for a delta of the same type as the one before it.
-            case TextDelta() | ReasoningDelta() | ToolCallArguments() if type(event) is state.kind and state.template:
-                self._response.add_text(state.template, event.text)
+            case TextDelta() | ReasoningDelta() | ToolCallArguments() if type(event) is state.kind:
+                state.template = state.template or self._template(index, event)
+                if state.template:
+                    self._response.add_text(state.template, event.text)
+                else:
+                    self._send(index, self._chunks.delta(event))
             case Started():
                 pass  # `_open` has sent its chunk.
             case KeepAlive() if self._options.include_usage:
@@ -171,14 +175,14 @@ class ChunkStream:
                 self._send(index, self._chunks.keep_alive(index))
             case Finished():
                 self._send(index, self._chunks.closing(event))
-            case _:  # Any other delta is encoded in full, and becomes the template for the deltas after it.
+            case _:  # Any other delta is encoded in full.
                 self._send(index, self._chunks.delta(event))
                 state.kind = type(event)
-                state.template = self._template(index, event)
+                state.template = None
 
-    def _template(self, index: int, delta: Delta | CustomCall) -> EventTemplate | None:
-        """Return the chunk for the deltas that continue this one, unless they differ in more than their text."""
-        if isinstance(delta, ToolCallStart | CustomCall) or not self._only_text_varies:
+    def _template(self, index: int, delta: TextDelta | ReasoningDelta | ToolCallArguments) -> EventTemplate | None:
+        """Return the chunk for this delta and those that continue it, unless they differ in more than their text."""
+        if not self._only_text_varies:
             return None
         fields = self._chunks.delta(replace(delta, text=EventTemplate.TEXT))
         return EventTemplate(self._chunk(index, [self._choice(index, fields)])) if fields else None

@@ -41,10 +41,12 @@ DONE = "[DONE]"
 """Open Responses ends every stream with it, and OpenAI's SDKs accept it."""
 
 _DELTA_EVENTS = {
+    "message": "output_text.delta",
     "reasoning": "reasoning_text.delta",
     "function_call": "function_call_arguments.delta",
     "custom_tool_call": "custom_tool_call_input.delta",
 }
+_CONTINUING_DELTAS = {"message": TextDelta, "reasoning": ReasoningDelta, "function_call": ToolCallArguments}
 _SUMMARY_EVENTS = {
     "content_part.added": "reasoning_summary_part.added",
     "reasoning_text.delta": "reasoning_summary_text.delta",
@@ -106,18 +108,18 @@ class _OpenItem:
     """The item that is being generated.
 
     Attributes:
+        type: The item's type, such as "message".
         announced: The item without its content, as `response.output_item.added` has sent it.
         pieces: Its text or its arguments so far.
         logprobs: The log probabilities of a message's tokens, if requested.
+        first_delta: Its first delta event, of which the later ones are changed copies.
     """
 
+    type: str
     announced: Json
     pieces: list[str] = field(default_factory=list)
     logprobs: list[Json] = field(default_factory=list)
-
-    @property
-    def type(self) -> str:
-        return str(self.announced["type"])
+    first_delta: Json | None = None
 
     def part(self) -> Json:
         """Return the only content part of a message or of reasoning."""
@@ -155,6 +157,12 @@ class ResponseBuilder:
 
     def feed(self, event: Event) -> list[Json]:
         """Return the stream events that `event` causes. The last event of all comes from `final_event`."""
+        # Most tokens only continue the open item.
+        continues_item = self._item is not None and type(event) is _CONTINUING_DELTAS.get(self._item.type)
+        if continues_item and not self._custom_calls.is_holding:
+            assert isinstance(event, (TextDelta, ReasoningDelta, ToolCallArguments))
+            return [self._append(event.text)]
+
         events = [translated for ready in self._custom_calls.feed(event) for translated in self._translate(ready)]
         if isinstance(event, ToolCallArguments) and self._custom_calls.is_holding:
             self._consumed_logprobs = len(self._logprobs)
@@ -220,19 +228,19 @@ class ResponseBuilder:
                 yield self._keep_alive()
             case TextDelta():
                 yield from self._ensure_text_item("message", role="assistant")
-                yield from self._append(event.text)
+                yield self._append(event.text)
             case ReasoningDelta() if not self._style.has_reasoning:
                 # The reasoning is hidden, so its log probabilities are skipped as well.
                 self._consumed_logprobs = len(self._logprobs)
             case ReasoningDelta():
                 yield from self._ensure_text_item("reasoning", summary=[])
-                yield from self._append(event.text)
+                yield self._append(event.text)
             case CustomCall():
                 yield from self._open_custom_call(event)
             case ToolCallStart():
                 yield from self._open_call(event)
             case ToolCallArguments():
-                yield from self._append(event.text)
+                yield self._append(event.text)
             case Finished():
                 yield from self.finish(event, int(time.time()))
 
@@ -274,30 +282,31 @@ class ResponseBuilder:
     def _open_item(self, item_type: str, **fields: object) -> Iterator[Json]:
         yield from self._close_item("completed")
         item_id = output_item_id(item_type, self.response["id"], len(self._output))
-        self._item = _OpenItem({"id": item_id, "type": item_type, "status": "in_progress", **fields})
+        self._item = _OpenItem(item_type, {"id": item_id, "type": item_type, "status": "in_progress", **fields})
         yield self._event("output_item.added", output_index=len(self._output), item=self._item.announced)
 
-    def _append(self, text: str) -> Iterator[Json]:
-        """Add text to the open item, and yield its delta with the log probabilities that are not reported yet."""
+    def _append(self, text: str) -> Json:
+        """Add text to the open item, and return its delta with the log probabilities that are not reported yet."""
         item = self._item
         assert item is not None
         item.pieces.append(text)
         tokens = self._logprobs[self._consumed_logprobs :]
         self._consumed_logprobs = len(self._logprobs)
-        if item.type == "message":
-            logprobs = [_logprob(token) | {"top_logprobs": [_logprob(top) for top in token.top]} for token in tokens]
-            item.logprobs += logprobs
-            yield self._delta(text, logprobs)
-        else:
-            yield self._delta(text)
+        if not tokens or item.type != "message":
+            return self._delta(text)
+        logprobs = [_logprob(token) | {"top_logprobs": [_logprob(top) for top in token.top]} for token in tokens]
+        item.logprobs += logprobs
+        return self._delta(text, logprobs)
 
     def _delta(self, text: str, logprobs: Sequence[Json] = ()) -> Json:
         """Return the open item's delta event. Only that of a message has log probabilities."""
         item = self._item
         assert item is not None
-        if item.type != "message":
-            return self._item_event(_DELTA_EVENTS[item.type], delta=text)
-        return self._item_event("output_text.delta", delta=text, logprobs=list(logprobs))
+        fields: Json = {"delta": text, "logprobs": list(logprobs)} if item.type == "message" else {"delta": text}
+        if item.first_delta is None:
+            item.first_delta = self._item_event(_DELTA_EVENTS[item.type], **fields)
+            return item.first_delta
+        return {**item.first_delta, "sequence_number": next(self._sequence), **fields}
 
     def _close_item(self, status: str) -> Iterator[Json]:
         """Yield the events that end the open item, if there is one, and add the item to the output.
