@@ -16,6 +16,7 @@ from starlette.types import ASGIApp
 from segue import portability
 from segue.service.errors import StartError
 from segue.sockets import create_listener
+from segue.supervision import wait_until_set
 from segue_ingress.http.connection import BoundedProtocol, ConnectionTable
 from segue_ingress.http.write_batch import WriteBatch
 
@@ -40,10 +41,16 @@ class _Server(uvicorn.Server):
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
         self.accepting = asyncio.Event()
+        self.stopping = asyncio.Event()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
         self.accepting.set()
+
+    async def main_loop(self) -> None:
+        """Renew the `Date` header each second until the server stops. uvicorn's loop would wake ten times as often."""
+        while not await self.on_tick(counter=0):
+            await wait_until_set(self.stopping, timeout_s=1.0)
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -123,6 +130,7 @@ class HttpServer:
     def stop(self) -> None:
         """Stop accepting connections. `run` returns once the running requests have finished."""
         self._server.should_exit = True
+        self._server.stopping.set()
 
     async def wait_stopped(self, timeout_s: float) -> bool:
         """Wait up to `timeout_s` for `run` to return, and report whether it did."""

@@ -46,7 +46,9 @@ def _is_local_origin(origin: str) -> bool:
 
 def _is_local_host(host: str) -> bool:
     name = _host_name(host)
-    if name == "localhost." or name.replace(".", "").isdecimal():  # Such as 127.1. No top-level domain is a number.
+    if (
+        name in ("localhost", "localhost.") or name.replace(".", "").isdecimal()
+    ):  # Such as 127.1. No top-level domain is a number.
         return True
     try:
         ipaddress.ip_address(name)

@@ -24,7 +24,7 @@ from segue.service.channel import open_channel
 from segue.service.logs import get_logger
 from segue.service.transport import Transport
 from segue.service.version import check_server
-from segue.silence import silence_timeout
+from segue.silence import SilenceClock, silence_timeout
 from segue.tunnel import CloseReason, Handlers, Registry, Side, Tunnel, TunnelClosedError, TunnelConfig
 from segue.tunnel.grpc_carrier import dial
 from segue.tunnel.silent_routers import SilentRouters
@@ -36,7 +36,7 @@ _CONNECT_TIMEOUT_S = 5.0
 _DNS_REFRESH_S = 5.0
 _REDIAL_BACKOFF = Backoff(initial_s=0.2, max_s=5.0, jitter=1.0)
 _STABLE_AFTER_S = 5.0  # A tunnel that stays up this long resets the backoff.
-_SILENCE_CHECK_S = 0.1
+_SILENCE_CHECK_S = TUNNEL_CONFIG.ping_interval_s / 4  # As in a tunnel's monitor, so that both wake up together.
 
 log = get_logger(__name__)
 
@@ -159,8 +159,9 @@ class RouterTunnels:
     async def _close_silent_tunnels(self) -> None:
         """Close the tunnels of silent routers while another router responds, until cancelled."""
         silent_routers = SilentRouters(_SILENCE_CHECK_S)
+        clock = SilenceClock(_SILENCE_CHECK_S, asyncio.get_running_loop().time)
         while True:
-            await asyncio.sleep(_SILENCE_CHECK_S)
+            await clock.step()
             router_by_tunnel = {tunnel: tunnel.peer for tunnel in self._live()}
             for tunnel in silent_routers.check(router_by_tunnel):
                 silence_s = tunnel.health.silence_s(tunnel.now())

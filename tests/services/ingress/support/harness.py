@@ -129,7 +129,7 @@ async def _sleep_briefly(seconds: float) -> None:
     await asyncio.sleep(seconds / 10)
 
 
-# uvicorn checks every 0.1 s whether it should stop, and then sleeps for another 0.1 s. Most tests take less than that.
+# When it stops, uvicorn sleeps for 0.1 s, and polls its connections as often. Most tests take less than that.
 _ASYNCIO_FOR_UVICORN = SimpleNamespace(**{**vars(asyncio), "sleep": _sleep_briefly})
 
 
