@@ -10,6 +10,7 @@ from unittest.mock import patch
 from segue.contracts.v1.common_pb2 import FinishReason
 from segue.tunnel import Route
 from segue_ingress.http.connection import Connection
+from segue_ingress.http.write_batch import WriteBatch
 from tests.services.ingress.responses.support import TEMPLATE, spelt_out
 from tests.services.ingress.support.fakes import generates, stalls_after
 from tests.services.ingress.support.harness import parse_events, running, streamed_text
@@ -80,3 +81,17 @@ async def test_a_disconnect_after_a_large_upload_cancels_the_request(folder: Pat
         writer.close()
         await until(call.ended.is_set, "request cancelled")
         await harness.wait_idle()
+
+
+async def test_output_that_is_collected_precedes_the_close_after_a_clients_eof(folder: Path) -> None:
+    async with running(folder, stalls_after(spelt_out("a"))) as harness:
+        reader, writer = await asyncio.open_connection("127.0.0.1", harness.ingress.server.port)
+        body = json.dumps({"prompt": "hi", "stream": True}).encode()
+        with patch.object(WriteBatch, "add") as add:  # The batch is never written.
+            writer.write(
+                b"POST /v1/completions HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body)
+            )
+            await until(lambda: add.called, "output collected")
+            writer.write_eof()
+            assert b'"text":"a"' in await reader.read()
+        writer.close()
