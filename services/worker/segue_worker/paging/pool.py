@@ -96,7 +96,11 @@ class PagePool:
             InsufficientPagesError: If eviction cannot free enough pages.
             PrefixGoneError: If fewer than `request.min_cached_tokens` are cached or being computed.
         """
-        hashes = chunk_hashes(request.namespace.root, request.tokens)
+        root = request.namespace.root
+        with self._lock:
+            hashes = self._prefix_cache.hash_chunks(root, request.tokens)
+        # A new prompt can be long, and the step loop must not wait while it is hashed.
+        hashes += chunk_hashes(hashes[-1] if hashes else root, request.tokens[len(hashes) * self.sizes.chunk :])
         with self._lock:
             return self._admission.admit(assignment, request, hashes, now_s)
 

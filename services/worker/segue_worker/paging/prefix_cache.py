@@ -89,6 +89,36 @@ class PrefixCache:
         """Return whether prefill can start at the page boundary with this hash."""
         return prefix_hash in self._spans_by_hash
 
+    def hash_chunks(self, root: str, tokens: TokenIds) -> list[str]:
+        """Return the hashes of a prompt's full chunks, but only as far as the prompt is cached, plus one chunk.
+
+        Comparing tokens is many times quicker than hashing them. So this hashes one chunk, takes the following hashes
+        from a sequence that has the chunk for as long as their tokens agree, and repeats that where they part.
+        """
+        chunk = self._sizes.chunk
+        hashes: list[str] = []
+        while (len(hashes) + 1) * chunk <= len(tokens):
+            start = len(hashes) * chunk
+            hashes.append(node_hash(hashes[-1] if hashes else root, tokens[start : start + chunk]))
+            spans = self._spans_by_hash.get(hashes[-1])
+            if not spans:
+                break
+            # Among a conversation's branches, the newest is likely to agree for longest.
+            sequence = next(reversed(self._sequences_by_span[next(iter(spans))].values()))
+            hashes += sequence.chunk_hashes[len(hashes) : self._common_chunks(sequence, tokens, len(hashes))]
+        return hashes
+
+    def _common_chunks(self, sequence: CachedSequence, tokens: TokenIds, known: int) -> int:
+        """Count the leading chunks that a prompt shares with a sequence. The first `known` are not compared."""
+        chunk = self._sizes.chunk
+        offset = known * chunk * sequence.tokens.itemsize
+        with memoryview(sequence.tokens) as cached:
+
+            def differs(index: int) -> bool:
+                return not tokens.data.startswith(cached[known * chunk : (index + 1) * chunk], offset)
+
+            return bisect_left(range(len(sequence.chunk_hashes)), True, lo=known, key=differs)
+
     def find(self, root: str, tokens: Sequence[int], chunk_hashes: Sequence[str], max_tokens: int) -> Match | None:
         """Return the longest cached prefix of `tokens` that has at most `max_tokens` tokens.
 
@@ -155,9 +185,12 @@ class PrefixCache:
             sequence.indexed.page_hashes.append(self._prefix_hash(sequence, (index + 1) * page))
 
         # Prefill can start at every boundary from the first one whose windows are mapped, so binary search finds that.
-        first_usable = bisect_left(
-            range(full_pages), True, key=lambda index: self._can_start_at(sequence, (index + 1) * page)
-        )
+        has_unmapped_pages = any(sequence.first_mapped)
+        first_usable = 0
+        if has_unmapped_pages:
+            first_usable = bisect_left(
+                range(full_pages), True, key=lambda index: self._can_start_at(sequence, (index + 1) * page)
+            )
         old = sequence.indexed.pages
         new = range(first_usable, full_pages)
         self._set_indexed_pages(sequence, new)
@@ -166,9 +199,10 @@ class PrefixCache:
         first_to_advertise = new.start if new.start < old.start else max(new.start, old.stop)
         self._advertise(sequence, first_to_advertise)
 
-        unusable_turn_ends = [end for end in sequence.indexed.turn_ends if not self._can_start_at(sequence, end)]
-        for end in unusable_turn_ends:
-            self._remove_turn_end(sequence, end)
+        if has_unmapped_pages:
+            unusable_turn_ends = [end for end in sequence.indexed.turn_ends if not self._can_start_at(sequence, end)]
+            for end in unusable_turn_ends:
+                self._remove_turn_end(sequence, end)
 
     def remove(self, sequence: CachedSequence) -> None:
         """Remove all of a sequence's positions from the index."""

@@ -1,4 +1,4 @@
-"""Admitting a conversation's next turn handles its old prefix in chunks, and only its end in pages."""
+"""Admitting a conversation's next turn hashes only its end, and compares the rest with the cached tokens."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import sys
 from types import FrameType
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
+from segue.continuation.chain import chunk_hashes
 from tests.services.worker.paging.fake_engine import FakeEngine, ids
 
 PAGE_TOKENS = 16
@@ -36,8 +39,15 @@ def admission_calls(history_tokens: int, dropped_tokens: int) -> int:
 
 
 @pytest.mark.parametrize("dropped_tokens", [0, 320], ids=["continued", "rewritten"])
-def test_admission_makes_no_call_for_each_page_of_the_old_prefix(dropped_tokens: int) -> None:
-    short = 4_096
-    long = 12_288
-    extra_calls = admission_calls(long, dropped_tokens) - admission_calls(short, dropped_tokens)
-    assert 0 < extra_calls < (long - short) // PAGE_TOKENS
+def test_admission_does_not_hash_the_old_prefix_again(dropped_tokens: int) -> None:
+    assert 0 < admission_calls(40_960, dropped_tokens) == admission_calls(4_096, dropped_tokens)
+
+
+@given(st.lists(st.lists(st.integers(0, 1), min_size=1, max_size=6), min_size=2, max_size=6))
+@settings(max_examples=25, deadline=None)
+def test_hashes_taken_from_cached_sequences_are_those_of_the_prompt(prompts: list[list[int]]) -> None:
+    engine = FakeEngine(pages=1_000, page_size=PAGE_TOKENS, step_tokens=4_096)
+    for pieces in prompts:  # Pieces of 200 tokens make the prompts part inside chunks.
+        engine.generate([token for piece in pieces for token in ids(200, first=1_000 * piece)])
+        for sequence in engine.pool._accounting.sequences.values():
+            assert sequence.chunk_hashes == chunk_hashes(sequence.namespace.root, sequence.tokens)
