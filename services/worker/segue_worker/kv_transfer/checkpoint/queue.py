@@ -47,12 +47,10 @@ The queue is always full when S3 is the bottleneck, so the operations for one ch
 from __future__ import annotations
 
 import enum
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
-
-from cachetools import LRUCache
 
 from segue.protocol.catalog_facts import Chunk
 from segue_worker.engines.base import CheckpointRange
@@ -170,6 +168,17 @@ class Checkpoint:
         return self.stage is Stage.SETTLED
 
 
+class _RecentKeys(OrderedDict[str, None]):
+    """A set that forgets its oldest keys. Prompts add and test hundreds at once, for which `LRUCache` is too slow."""
+
+    def add(self, *keys: str) -> None:
+        for key in keys:
+            self[key] = None
+            self.move_to_end(key)
+        while len(self) > _MAX_REMEMBERED_HASHES:
+            self.popitem(last=False)
+
+
 class _WaitingList:
     """The checkpoints that wait in one stage. Tenants are served round robin, and each tenant's by `Priority`.
 
@@ -263,9 +272,9 @@ class CheckpointQueue:
         self._uploading: set[Checkpoint] = set()
 
         # Bounded sets of checkpoint keys. A dropped key is forgotten when it is enqueued again.
-        self._dropped_keys: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
-        self._durable_keys: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
-        self._reused_keys: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
+        self._dropped_keys = _RecentKeys()
+        self._durable_keys = _RecentKeys()
+        self._reused_keys = _RecentKeys()
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -317,12 +326,12 @@ class CheckpointQueue:
         """Return whether a checkpoint is in the queue, or is remembered as durable."""
         return key in self._pending or key in self._durable_keys
 
-    def mark_reused(self, key: str) -> None:
-        """Mark one checkpoint as reused, which gives it priority, whether it is pending or is enqueued later."""
-        self._reused_keys[key] = None
-        checkpoint = self._pending.get(key)
-        if checkpoint is not None:
-            self._raise_priority(checkpoint)
+    def mark_reused(self, *keys: str) -> None:
+        """Mark checkpoints as reused, which gives them priority, whether they are pending or are enqueued later."""
+        self._reused_keys.add(*keys)
+        for key in keys:
+            if key in self._pending:
+                self._raise_priority(self._pending[key])
 
     def was_reused(self, key: str) -> bool:
         return key in self._reused_keys
@@ -342,7 +351,7 @@ class CheckpointQueue:
             The keys of the marked checkpoints that have been dropped: the chunks in prompt order, then the windows.
         """
         keys = list(prompt_hashes)
-        while keys and not self._is_pending_or_dropped(keys[-1]):
+        while keys and keys[-1] not in self._pending and keys[-1] not in self._dropped_keys:
             keys.pop()
 
         # A restore reads the windows of only the last `_longest_span` chunks of a prefix.
@@ -351,8 +360,7 @@ class CheckpointQueue:
             unsaved_windows = filter(self._is_pending_or_dropped, last_to_first)
             keys += islice(unsaved_windows, self._longest_span)
 
-        for key in keys:
-            self.mark_reused(key)
+        self.mark_reused(*keys)
         return [key for key in keys if key in self._dropped_keys]
 
     def _is_pending_or_dropped(self, key: str) -> bool:
@@ -523,9 +531,9 @@ class CheckpointQueue:
             settlements += (Settlement(token_range, outcome, checkpoint.is_window) for token_range in checkpoint.ranges)
 
             if outcome.durable:
-                self._durable_keys[checkpoint.key] = None
+                self._durable_keys.add(checkpoint.key)
             elif self._counts_as_dropped(checkpoint, outcome):
-                self._dropped_keys[checkpoint.key] = None
+                self._dropped_keys.add(checkpoint.key)
                 to_settle += ((child, Outcome.PARENT_DROPPED) for child in checkpoint.children)
             checkpoint.children = {}
         return settlements

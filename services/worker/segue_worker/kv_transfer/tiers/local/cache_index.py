@@ -58,7 +58,7 @@ class CacheIndex:
         self._order = order
         self._entries: dict[ObjectKey, Entry] = {}
         # By chunk hash alone, which takes less memory than a compound key. `find` filters by the other fields.
-        self._keys_by_chunk: dict[str, tuple[ObjectKey, ...]] = {}
+        self._entries_by_chunk: dict[str, tuple[Entry, ...]] = {}
         self._readers = 0
         self._evictions = 0
         self.used = 0
@@ -87,14 +87,14 @@ class CacheIndex:
 
         There can be several, because two workers may compute slightly different values for the same chunk.
         """
-        keys = self._keys_by_chunk.get(chunk_hash, ())
+        keys = [entry.key for entry in self._entries_by_chunk.get(chunk_hash, ())]
         return tuple(key for key in keys if (key.fingerprint, key.owner, key.group) == (fingerprint, owner, group))
 
     def add(self, key: ObjectKey, size: int, idle_s: float = 0.0, age_s: float = 0.0) -> Entry:
         """Add an object whose key is not in the index, and which was used `idle_s` and stored `age_s` seconds ago."""
         entry = Entry(key, size, stored_at=time.time() - age_s, used_at=time.time() - idle_s)
         self._entries[key] = entry
-        self._keys_by_chunk[key.hash] = (*self._keys_by_chunk.get(key.hash, ()), key)
+        self._entries_by_chunk[key.hash] = (*self._entries_by_chunk.get(key.hash, ()), entry)
         self.used += size
         self._order.add(key, size, time.monotonic() - idle_s)
         return entry
@@ -105,9 +105,9 @@ class CacheIndex:
         That postpones their expiry under a limit on idle time. Their place in the eviction order stays the same.
         """
         now = time.time()
-        for chunk_hash in chunk_hashes:
-            for key in self._keys_by_chunk.get(chunk_hash, ()):
-                self._entries[key].used_at = now
+        for entries in filter(None, map(self._entries_by_chunk.get, chunk_hashes)):
+            for entry in entries:
+                entry.used_at = now
 
     def borrow(self, entry: Entry, *, is_use: bool = True) -> None:
         """Protect an entry from eviction until `release`.
@@ -152,9 +152,9 @@ class CacheIndex:
         if self._entries.get(entry.key) is entry:
             del self._entries[entry.key]
             self._order.remove(entry.key)
-            siblings = tuple(key for key in self._keys_by_chunk.pop(entry.key.hash) if key != entry.key)
+            siblings = tuple(other for other in self._entries_by_chunk.pop(entry.key.hash) if other is not entry)
             if siblings:
-                self._keys_by_chunk[entry.key.hash] = siblings
+                self._entries_by_chunk[entry.key.hash] = siblings
             entry.removed = True
         return entry.readers == 0
 
