@@ -131,7 +131,7 @@ class Outcome(enum.Enum):
     PUBLISHED = "published"
     ALREADY_DURABLE = "already durable"
     LOCAL_ONLY = "local only"
-    """The settings keep the chunk in RAM and on the SSD, unless a drain uploads it."""
+    """The chunk stays in RAM and on the SSD, because of the settings or because a longer range will replace it."""
     EVICTED = "evicted"
     """The engine evicted the chunk before its capture."""
     NOT_RESIDENT = "not resident"

@@ -12,6 +12,7 @@ Start with `checkpointer`, which runs the pipeline and draws a chunk's way from 
 - `prompts`: the record of which chunks each admitted request uses.
 - `short_sequences`: the rule for sequences that are not worth storing.
 - `capture`: the copy from the engine into the RAM tier.
+- `linger`: how long captured chunks wait, so that one catalog call serves several.
 - `pacer`: the limit on upload bandwidth.
 - `recent`: the chunks that a drain uploads, on a worker that uploads only then.
 - `unpublished`: the cleanup of objects that were uploaded but never published.

@@ -9,7 +9,7 @@ The worker calls `enqueue` for each chunk that the engine completes. Unless its 
                           SSD
 
 1. **Capture** copies it into the RAM tier, from which it is written to the SSD. No other service is involved.
-2. **Look up** asks the catalog which of its layer groups are stored already.
+2. **Look up** asks the catalog which of its layer groups are stored already, after a short wait (see `linger`).
 3. **Upload** writes the others to S3, within the limits on concurrency and bandwidth.
 4. **Publish** records it in the catalog. This comes last, so that a crash never leaves a record without its bytes.
 
@@ -36,20 +36,30 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple
 
+import cachetools
+
 from segue.continuation.layout import Group, Layout
 from segue.protocol.catalog_facts import Chunk, Receipt
 from segue.protocol.common import GenerationRequest
-from segue.protocol.worker_messages import PrefillCost, prefill_ms_per_token
+from segue.protocol.worker_messages import PrefillCost
 from segue.service.logs import get_logger
-from segue.supervision import run_to_completion, spawn
+from segue.supervision import run_to_completion, spawn, wait_until_set
 from segue_worker.engines.base import CheckpointRange, ChunkLoad, KVConnector
 from segue_worker.kv_transfer.base import Outcome, RestorePlan
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError, CatalogRefusedError
 from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.capture import capture, object_metadata
+from segue_worker.kv_transfer.checkpoint.linger import lookups_due_at, prefill_ms
 from segue_worker.kv_transfer.checkpoint.pacer import UploadPacer
 from segue_worker.kv_transfer.checkpoint.prompts import PromptTracker
-from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Settlement, Stage, parents_first
+from segue_worker.kv_transfer.checkpoint.queue import (
+    WAITING_STAGES,
+    Checkpoint,
+    CheckpointQueue,
+    Settlement,
+    Stage,
+    parents_first,
+)
 from segue_worker.kv_transfer.checkpoint.retries import NO_SEQUENCE, CheckpointRetrier
 from segue_worker.kv_transfer.checkpoint.short_sequences import ShortSequenceFilter
 from segue_worker.kv_transfer.checkpoint.unpublished import UnpublishedObjects
@@ -68,6 +78,10 @@ log = get_logger(__name__)
 
 _BATCH_SIZE = 16
 """Chunks per catalog call. Requests are built on the event loop, so they must stay small."""
+_PUBLISH_LINGER_S = 0.05
+"""Uploads that began together end at about the same time, so a publication waits this long for the others."""
+_COSTS_TTL_S = 1.0
+"""Building an engine's cost table is too slow to repeat for every chunk."""
 _EXPIRY_INTERVAL_S = 0.5
 _ABANDON_INTERVAL_S = 1.0
 _MAX_PACING_SLEEP_S = 0.5
@@ -121,19 +135,20 @@ class ChunkCheckpointer:
         self._tiers = tiers
         self._reads = reads
         self._catalog = catalog
-        self._prefill = prefill
+        self._prefill = cachetools.cached(cachetools.TTLCache(maxsize=1, ttl=_COSTS_TTL_S))(prefill)
         self._settings = settings
         self._counts = counts
 
         group_names = [group.name for group in layout.groups]
         self._queue = CheckpointQueue(settings.max_pending, group_names, layout.sparse_groups)
-        self._changed = asyncio.Event()  # Wakes the loops after a change to the queue.
+        self._changed = asyncio.Event()  # Set after every change to the queue.
+        self._has_work = {stage: asyncio.Event() for stage in WAITING_STAGES}  # Each wakes only the loops of one step.
         # With `upload=drain`, the chunks deferred until the drain may fill half of the queue when it begins. The other
         # half is for the requests that are still running then.
         max_deferred = settings.max_pending // 2
         self._retrier = CheckpointRetrier(engine, layout, self._queue, self._enqueue_range, max_deferred, counts)
         self._prompts = PromptTracker(layout, tiers, usage, self._retrier)
-        self._short_sequences = ShortSequenceFilter(layout, prefill, settings.min_tail_prefill_ms)
+        self._short_sequences = ShortSequenceFilter(layout, self._prefill, settings.min_tail_prefill_ms)
 
         # Captures and uploads.
         self._capture_executor = background_executor(settings.capture_threads, "capture")
@@ -167,7 +182,7 @@ class ChunkCheckpointer:
         while True:
             checkpoint = self._queue.start_capture()
             if checkpoint is None:
-                await self._wait_for_change()
+                await self._wait_for_work(Stage.AWAITING_CAPTURE)
                 continue
             await self._run_capture(checkpoint)
             await asyncio.sleep(0)  # Chunks that are in RAM already involve no wait, and there may be hundreds.
@@ -175,15 +190,14 @@ class ChunkCheckpointer:
     async def _lookup_loop(self) -> None:
         backoff = RetryDelay()
         while True:
-            chain = self._queue.start_lookup(_BATCH_SIZE)
-            if not chain:
-                await self._wait_for_change()
-                continue
-            try:
-                await self._look_up(chain)
-                backoff.reset()
-            except CatalogError as error:
-                await self._requeue_and_back_off(chain, error, backoff)
+            await self._wait_until_lookups_are_due()
+            while chain := self._queue.start_lookup(_BATCH_SIZE):
+                try:
+                    await self._look_up(chain)
+                    backoff.reset()
+                except CatalogError as error:
+                    await self._requeue_and_back_off(chain, error, backoff)
+            await self._wait_for_work(Stage.AWAITING_LOOKUP)
 
     async def _upload_loop(self) -> None:
         backoff = RetryDelay()
@@ -191,21 +205,23 @@ class ChunkCheckpointer:
             await self._wait_until_upload_is_allowed()
             checkpoint = self._queue.start_upload()
             if checkpoint is None:
-                await self._wait_for_change()
+                await self._wait_for_work(Stage.AWAITING_UPLOAD)
                 continue
             tiers_worked = await self._try_upload(checkpoint)
             if tiers_worked:
                 backoff.reset()
             else:
                 self._queue.requeue([checkpoint])
+                self._wake_loops()
                 await backoff.wait()
 
     async def _publish_loop(self) -> None:
         while True:
+            await self._wait_for_other_uploads()
             batch = self._queue.start_publish(_BATCH_SIZE)
             if not batch:
                 self._can_publish.set()  # If a failing batch has been dropped, only a new upload can test the catalog.
-                await self._wait_for_change()
+                await self._wait_for_work(Stage.AWAITING_PUBLISH)
                 continue
             try:
                 await self._publish(batch)
@@ -220,6 +236,17 @@ class ChunkCheckpointer:
         self._changed.clear()
         await self._changed.wait()
 
+    async def _wait_for_work(self, stage: Stage, timeout_s: float | None = None) -> None:
+        """Like `_wait_for_change`, but sleep through the changes after which no checkpoint waits in `stage`."""
+        self._has_work[stage].clear()
+        await wait_until_set(self._has_work[stage], timeout_s)
+
+    def _wake_loops(self) -> None:
+        self._changed.set()
+        for stage, has_work in self._has_work.items():
+            if self._queue.has_waiting(stage):
+                has_work.set()
+
     async def _requeue_and_back_off(
         self, batch: Sequence[Checkpoint], error: CatalogError, backoff: RetryDelay
     ) -> None:
@@ -229,7 +256,7 @@ class ChunkCheckpointer:
             self._catalog_failure = _CatalogFailure(error.reason, since=time.monotonic())
         self._counts.errors["catalog"] += 1
         self._queue.requeue(batch)
-        self._changed.set()
+        self._wake_loops()
         await backoff.wait(error.retry_after_s)
 
     # --- Calls from admission, the engine, restores and purges ---
@@ -273,8 +300,12 @@ class ChunkCheckpointer:
 
     def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
         """Record the use of an admitted request's chunks. For a new request, also retry those that were dropped."""
-        if len(request.tokens) >= self.min_stored_tokens:
-            self._prompts.note_prompt(fingerprint, request, chunk_hashes)
+        if len(request.tokens) < self.min_stored_tokens:
+            return
+        prompt = self._prompts.note_prompt(fingerprint, request, chunk_hashes)
+        for checkpoint in self._lingering():
+            if checkpoint.range.tail and prompt.extends(checkpoint.range):
+                self._settle(checkpoint, Outcome.LOCAL_ONLY)
 
     def enqueue_restored(self, restore: RestorePlan, load: ChunkLoad) -> None:
         """Save a restored chunk that S3 seems to lack, unless it is pending or known to be durable."""
@@ -319,7 +350,7 @@ class ChunkCheckpointer:
         for checkpoint in self._queue.pending():
             checkpoint.waiting_since = time.monotonic()
         self._retrier.retry_at_drain_start(self._prompts.prompt_ends)
-        self._changed.set()
+        self._wake_loops()
 
     async def drain(self, timeout_s: float) -> int:
         """Finish the pending checkpoints, retry dropped ones once, and return how many are still not durable."""
@@ -413,7 +444,7 @@ class ChunkCheckpointer:
             self._settle(checkpoint, Outcome.FAILED)
         finally:
             self._copying.remove(checkpoint)
-            self._changed.set()
+            self._wake_loops()
 
     async def _bring_into_ram(
         self, checkpoint: Checkpoint, groups: Sequence[Group], executor: Executor, borrowed: ExitStack
@@ -443,6 +474,19 @@ class ChunkCheckpointer:
         return [group for group in self._layout.groups if group.name in self._queue.groups_of(checkpoint)]
 
     # --- Step 2: look up ---
+
+    def _lingering(self) -> list[Checkpoint]:
+        """Return the checkpoints that wait for their lookup, unless they fill a batch or nothing may linger."""
+        waiting = self._queue.waiting(Stage.AWAITING_LOOKUP, limit=_BATCH_SIZE)
+        may_linger = self._settings.min_tail_prefill_ms > 0 and not self._queue.draining
+        return waiting if may_linger and len(waiting) < _BATCH_SIZE else []
+
+    async def _wait_until_lookups_are_due(self) -> None:
+        while lingering := self._lingering():
+            due_at = lookups_due_at(lingering, self._prefill(), self._settings.min_tail_prefill_ms)
+            if due_at <= time.monotonic():
+                return
+            await self._wait_for_work(Stage.AWAITING_LOOKUP, timeout_s=due_at - time.monotonic())
 
     async def _look_up(self, chain: Sequence[Checkpoint]) -> None:
         """Find out which layer groups of consecutive chunks are in S3. Raises `CatalogError` for a backoff."""
@@ -474,13 +518,7 @@ class ChunkCheckpointer:
 
     def _is_cheap_tail(self, token_range: CheckpointRange) -> bool:
         """Return whether a range is a tail whose prefill takes less than `min_tail_prefill_ms`."""
-        if not token_range.tail:
-            return False
-        costs = self._prefill()
-        if not costs:
-            return False
-        prefill_ms = len(token_range.tokens) * prefill_ms_per_token(costs, token_range.end)
-        return prefill_ms < self._settings.min_tail_prefill_ms
+        return token_range.tail and prefill_ms(token_range, self._prefill()) < self._settings.min_tail_prefill_ms
 
     # --- Step 3: upload ---
 
@@ -577,6 +615,15 @@ class ChunkCheckpointer:
 
     # --- Step 4: publish ---
 
+    async def _wait_for_other_uploads(self) -> None:
+        """Let the uploads that are under way join a batch that is not full."""
+        deadline = time.monotonic() + _PUBLISH_LINGER_S
+        while self._queue.has_uploads and not self._queue.draining and time.monotonic() < deadline:
+            uploaded = self._queue.waiting(Stage.AWAITING_PUBLISH, limit=_BATCH_SIZE)
+            if len(uploaded) in (0, _BATCH_SIZE):
+                return
+            await self._wait_for_work(Stage.AWAITING_PUBLISH, timeout_s=deadline - time.monotonic())
+
     async def _publish(self, batch: Sequence[Checkpoint]) -> None:
         """Record uploaded chunks in the catalog. Raises `CatalogError` for a backoff."""
         records = [checkpoint.record for checkpoint in batch if checkpoint.record is not None]
@@ -625,6 +672,8 @@ class ChunkCheckpointer:
 
     async def _abandon_loop(self) -> None:
         while True:
+            while not self._unpublished:
+                await self._wait_for_change()
             await asyncio.sleep(_ABANDON_INTERVAL_S)
             await self.report_abandoned()
 
@@ -637,6 +686,8 @@ class ChunkCheckpointer:
 
     async def _expiry_loop(self) -> None:
         while True:
+            while not self._queue:
+                await self._wait_for_change()
             await asyncio.sleep(_EXPIRY_INTERVAL_S)
             self.expire(time.monotonic())
 
@@ -662,7 +713,7 @@ class ChunkCheckpointer:
 
         self._retrier.backfill_gaps(settlements)  # If a drop has left a gap in a stored prefix, enqueue it again.
         self._counts.pending = len(self._queue)
-        self._changed.set()
+        self._wake_loops()
 
     def _count(self, settlement: Settlement) -> None:
         """Update the metrics, and the tally of a running `drain`."""

@@ -46,8 +46,8 @@ class PromptTracker:
             # Report a prefix of only this chunk, all of which belongs to the prompt.
             self._usage.record(record.owner, [record.hash], prompt_chunks=1)
 
-    def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
-        """Record the use of a request's chunks. `chunk_hashes` are those of the full chunks of `request.tokens`."""
+    def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> PromptChunks:
+        """Record the use of a request's chunks, and return them. `chunk_hashes` are those of its full chunks."""
         prompt = self._prompt_chunks(fingerprint, request, chunk_hashes)
 
         # The prompt ends at `output_start`. Its last token is always prefilled, so a prompt of 512 tokens can reuse
@@ -69,6 +69,7 @@ class PromptTracker:
         self._retrier.note_use(prompt, is_reuse=is_reuse)
         if is_reuse:
             self._retrier.retry_reused(prompt)
+        return prompt
 
     def _prompt_chunks(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> PromptChunks:
         """Complete the hashes of a request's full chunks with those of the chain's root and tail."""

@@ -75,7 +75,7 @@ class Stage(enum.Enum):
     SETTLED = "settled"
 
 
-_WAITING_STAGES = (Stage.AWAITING_CAPTURE, Stage.AWAITING_LOOKUP, Stage.AWAITING_UPLOAD, Stage.AWAITING_PUBLISH)
+WAITING_STAGES = (Stage.AWAITING_CAPTURE, Stage.AWAITING_LOOKUP, Stage.AWAITING_UPLOAD, Stage.AWAITING_PUBLISH)
 _CAPTURED_STAGES = (Stage.AWAITING_UPLOAD, Stage.AWAITING_LOOKUP, Stage.AWAITING_PUBLISH)
 """The waiting stages of steps 2 to 4, which share one limit."""
 _DROPPABLE_STAGES = (Stage.AWAITING_UPLOAD, Stage.AWAITING_LOOKUP)
@@ -266,9 +266,7 @@ class CheckpointQueue:
 
         self._pending: dict[str, Checkpoint] = {}  # By checkpoint key.
         # A checkpoint in any stage can also be in the list of AWAITING_CAPTURE, to be captured again (see `enqueue`).
-        self._waiting = {
-            stage: _WaitingList(windows_first=stage is Stage.AWAITING_CAPTURE) for stage in _WAITING_STAGES
-        }
+        self._waiting = {stage: _WaitingList(windows_first=stage is Stage.AWAITING_CAPTURE) for stage in WAITING_STAGES}
         self._uploading: set[Checkpoint] = set()
 
         # Bounded sets of checkpoint keys. A dropped key is forgotten when it is enqueued again.
@@ -285,6 +283,18 @@ class CheckpointQueue:
     def pending(self) -> list[Checkpoint]:
         """Return all unsettled checkpoints."""
         return list(self._pending.values())
+
+    def waiting(self, stage: Stage, limit: int) -> list[Checkpoint]:
+        """Return up to `limit` checkpoints from the list of a waiting stage."""
+        return list(islice(self._waiting[stage], limit))
+
+    def has_waiting(self, stage: Stage) -> bool:
+        return bool(self._waiting[stage].lengths)
+
+    @property
+    def has_uploads(self) -> bool:
+        """Whether a chunk is being uploaded or waits for that."""
+        return bool(self._uploading) or self.has_waiting(Stage.AWAITING_UPLOAD)
 
     def groups_of(self, checkpoint: Checkpoint) -> frozenset[str]:
         """Return the layer groups that a checkpoint saves."""

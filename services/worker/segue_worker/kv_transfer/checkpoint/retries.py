@@ -87,6 +87,14 @@ class PromptChunks:
     hashes: list[str]
     tail_end: int | None
 
+    def extends(self, tail: CheckpointRange) -> bool:
+        """Return whether the prompt contains a tail, and is long enough to get a longer range in its place."""
+        index = tail.start // self.chunk_tokens
+        if index >= len(self.hashes):
+            return False
+        own = self.range_at(index)
+        return own.parent == tail.parent and own.end > tail.end and own.tokens[: len(tail.tokens)] == tail.tokens
+
     def range_at(self, index: int) -> CheckpointRange:
         """Return a range for the chunk `hashes[index]`."""
         parent = self.hashes[index - 1] if index else self.root

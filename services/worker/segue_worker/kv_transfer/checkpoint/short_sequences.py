@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from cachetools import LRUCache, TTLCache, cached
+from cachetools import LRUCache
 
 from segue.continuation.layout import Layout
 from segue.protocol.worker_messages import PrefillCost
@@ -22,7 +22,6 @@ from segue_worker.engines.base import CheckpointRange
 
 _MAX_REMEMBERED_HASHES = 32_768
 _MAX_TOKENS = 2**32 - 1  # The most that a heartbeat can report.
-_COSTS_TTL_S = 1.0  # Building an engine's cost table is too slow to repeat for every chunk.
 
 
 def min_stored_tokens(costs: Sequence[PrefillCost], min_prefill_ms: float) -> int:
@@ -57,7 +56,7 @@ class ShortSequenceFilter:
         # Without full attention, the first chunks leave the device as a sequence grows, and cannot be stored later.
         has_full_attention = any(not group.window for group in layout.groups)
         self._min_prefill_ms = min_prefill_ms if has_full_attention else 0.0
-        self._prefill = cached(TTLCache(maxsize=1, ttl=_COSTS_TTL_S))(prefill)
+        self._prefill = prefill
         # If a hash is forgotten, the catalog later reports the missing parent, which also causes a backfill.
         self._skipped: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
 

@@ -27,6 +27,9 @@ class UnpublishedObjects:
         self._catalog = catalog
         self._checkpoint_keys: OrderedDict[ObjectKey, str] = OrderedDict()  # By object, oldest first.
 
+    def __len__(self) -> int:
+        return len(self._checkpoint_keys)
+
     def add(self, objects: Iterable[ObjectKey], checkpoint_key: str) -> None:
         """Track a checkpoint's objects. Call it before the upload, since even a failed PUT may store its object."""
         for key in objects:
