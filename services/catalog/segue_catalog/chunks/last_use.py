@@ -20,25 +20,29 @@ from segue_catalog.facts.validation import check_at_most, check_owner
 
 MAX_USES_PER_CALL = 100
 _SHORT_HASH_BYTES = SHORT_HASH_DIGITS // 2
+_STEP_GROWTH = 8
 
 
 @dataclass(slots=True)
 class _Search:
     """A binary search for the number of a prompt's chunks that are stored.
 
-    If 5 of 8 chunks are stored, it reads chunk 8 (missing), 4 (stored), 6 (missing) and 5 (stored).
+    Usually only the last few chunks are missing, such as a tail, so the search first goes back from the end in growing
+    steps. If 95 of 100 chunks are stored, it reads 100 and 99 (missing), 91 and 95 (stored), then 97 and 96.
 
     Attributes:
         use: The reported prompt.
         low: At least this many chunks are stored. It is the result once it equals `high`.
         high: At most this many chunks are stored.
         probe: The chunk to read next, counted from 1.
+        step: How far to go back if that chunk is missing, unless the middle of `low` and `high` is nearer.
     """
 
     use: chunks_pb2.Use
     low: int
     high: int
     probe: int
+    step: int = 1
 
     def key(self, keys: Keys, number: int) -> bytes:
         """Return the beginning of the etcd key of the prompt's chunk `number`, counted from 1."""
@@ -51,7 +55,9 @@ class _Search:
             self.low = self.probe
         else:
             self.high = self.probe - 1
-        self.probe = (self.low + self.high + 1) // 2
+        middle = (self.low + self.high + 1) // 2
+        self.probe = max(middle, self.high + 1 - self.step)
+        self.step *= _STEP_GROWTH
 
 
 class LastUseRecorder:
@@ -110,5 +116,4 @@ def _first_search(use: chunks_pb2.Use) -> _Search:
     count, remainder = divmod(len(use.short_hashes), _SHORT_HASH_BYTES)
     if remainder:
         raise InvalidRequestError("short_hashes", len(use.short_hashes), f"expected {_SHORT_HASH_BYTES} bytes each")
-    # The last chunk is tried first, because a prompt is usually stored completely by the time it is reported.
     return _Search(use, low=0, high=count, probe=count)

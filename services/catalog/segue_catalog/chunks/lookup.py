@@ -8,8 +8,9 @@ tokens. A chunk is published after its parent and collected before it, so the se
 1. Read the first 200 full chunks (at least 51,200 tokens). While all of them exist, read 400 more.
 2. Read the tails (partial chunks) that could follow, usually at most 15.
 
-Most lookups therefore take two round trips to etcd. A record that disagrees with the caller's tokens ends the prefix
-and is counted as a conflict.
+Most lookups are for new tokens and find no full chunk. The first read therefore includes the tails for that case, which
+then takes one round trip to etcd, and most others take two. A record that disagrees with the caller's tokens ends the
+prefix and is counted as a conflict.
 """
 
 from __future__ import annotations
@@ -65,44 +66,47 @@ class PrefixLookup:
             raise InvalidRequestError("tokens", f"{len(request.tokens)} ids", str(error)) from None
 
         response = chunks_pb2.LookupResponse()
-        await self._add_full_chunks(owner, chain, response)
-        if response.entries:
-            parent = response.entries[-1].chunk.hash
+        nodes = list(islice(chain, _FIRST_READ_CHUNKS))
+        tails = tails_after(parent, tokens, start, chunking)
+        records = await self._read(owner, [parent, *(node.hash for node in (*tails, *nodes))], response)
+        parent_record = next(records)
+        tail_records = list(islice(records, len(tails)))
+        while self._add_full_chunks(nodes, records, response):
+            nodes = list(islice(chain, _LATER_READ_CHUNKS))  # The chain is hashed only as it is read.
+            records = await self._read(owner, [node.hash for node in nodes], response)
 
-        covered = len(response.entries) * chunking.chunk_tokens
-        tails_longest_first = tails_after(parent, tokens[covered:], start + covered, chunking)[::-1]
-        # A worker sets `verify_objects` before an upload, and must then learn whether the chunk before its tokens is
-        # still published. Finding a child proves that. Otherwise the parent is read in one request with the tails.
-        checks_parent = request.verify_objects and start > 0 and not response.entries
-        hashes = [parent] if checks_parent else []
-        records = await self._read(owner, hashes + [tail.hash for tail in tails_longest_first], response)
-        if checks_parent:
-            response.parent_missing = not next(records).published  # This leaves only the tails in `records`.
-        for tail, record in zip(tails_longest_first, records, strict=True):
+        if response.entries:
+            covered = len(response.entries) * chunking.chunk_tokens
+            tails = tails_after(response.entries[-1].chunk.hash, tokens[covered:], start + covered, chunking)
+            tail_records = list(await self._read(owner, [tail.hash for tail in tails], response))
+        elif request.verify_objects and start > 0:
+            # A worker sets `verify_objects` before an upload, and must then learn whether the chunk before its tokens
+            # is still published. Finding a child proves that too.
+            response.parent_missing = not parent_record.published
+
+        for tail, record in zip(reversed(tails), reversed(tail_records), strict=True):  # The longest comes first.
             if self._matches(tail, record):
                 record.fill_message(self._records.bucket, response.tail.chunk)
                 break
         return response
 
-    async def _add_full_chunks(self, owner: str, chain: Iterator[Node], response: chunks_pb2.LookupResponse) -> None:
-        """Add the chunks of `chain` to the response, up to the first gap. The chain is hashed only as it is read."""
-        batch_size = _FIRST_READ_CHUNKS
-        while nodes := list(islice(chain, batch_size)):
-            records = await self._read(owner, [node.hash for node in nodes], response)
-            for node, record in zip(nodes, records, strict=True):
-                if not self._matches(node, record):
-                    return
-                record.fill_message(self._records.bucket, response.entries.add().chunk)
-            batch_size = _LATER_READ_CHUNKS
+    def _add_full_chunks(
+        self, nodes: Sequence[Node], records: Iterator[Record], response: chunks_pb2.LookupResponse
+    ) -> bool:
+        """Add consecutive chunks to the response, up to the first gap. Return whether the prefix may go on."""
+        for node, record in zip(nodes, records, strict=True):
+            if not self._matches(node, record):
+                return False
+            record.fill_message(self._records.bucket, response.entries.add().chunk)
+        return bool(nodes)
 
     async def _read(self, owner: str, hashes: Sequence[str], response: chunks_pb2.LookupResponse) -> Iterator[Record]:
         """Return the chunks' records, and lower the response's revision to that of this read."""
-        is_first_read = response.revision == 0
-        if not hashes and not is_first_read:  # A first read is sent even if it is empty, to get a revision.
+        if not hashes:
             return iter(())
         keys = [self._records.keys.chunk(owner, chunk_hash) for chunk_hash in hashes]
         result = await self._records.etcd.read([Get(key) for key in keys])
-        response.revision = result.revision if is_first_read else min(response.revision, result.revision)
+        response.revision = min(response.revision or result.revision, result.revision)
         return (Record.decode(key, kvs[0] if kvs else None) for key, kvs in zip(keys, result.reads, strict=True))
 
     def _matches(self, node: Node, record: Record) -> bool:

@@ -30,9 +30,20 @@ async def test_search_finds_the_end_of_a_stored_prefix_of_any_length() -> None:
         await cluster.use(prompt, counter)
         assert just_used(cluster) == {chunk.hash for chunk in prompt[:stored][-1:]}
         assert len(cluster.records()) == stored
-        assert counter.requests <= 8  # One probe of the end, five to bisect 17 chunks, one read and one write.
+        assert counter.requests <= 8  # Two probes of the end, four to bisect 15 chunks, one read and one write.
     assert counter.requests == 3, "a stored prompt takes one probe, one read and one write"
     cluster.assert_consistent()
+
+
+async def test_long_prompt_without_its_tail_takes_two_probes() -> None:
+    cluster = MemoryCatalog()
+    prompt = TENANTS[0].chain(make_tokens(range(200), extra=32), groups=[FULL])
+    await cluster.write_records(TENANTS[0], prompt[:-1])
+    cluster.now_ms += 1
+    counter = RequestCounter()
+    await cluster.use(prompt, counter)
+    assert just_used(cluster) == {prompt[-2].hash}
+    assert counter.requests == 4, "two probes, one read and one write"
 
 
 async def test_one_call_serves_several_tenants_and_repeated_prompts() -> None:

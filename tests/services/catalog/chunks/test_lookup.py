@@ -127,6 +127,22 @@ async def test_long_prefix_takes_two_round_trips() -> None:
     assert read.await_count == 2
 
 
+@pytest.mark.parametrize("stored", [1, 2], ids=["parent missing", "parent stored"])
+async def test_lookup_before_an_upload_of_new_chunks_takes_one_round_trip(stored: int) -> None:
+    cluster = MemoryCatalog()
+    tokens = make_tokens(range(5), extra=100)
+    chunks = TENANTS[0].chain(tokens)
+    await cluster.checkpoint(chunks[:stored])
+    servicer = cluster.process()
+    await servicer.models.model(TENANTS[0].fingerprint)
+    request = TENANTS[0].lookup(tokens, after=chunks[1])
+    request.verify_objects = True
+    with patch.object(servicer.etcd, "read", wraps=servicer.etcd.read) as read:
+        response = await servicer.lookup.longest_prefix(request)
+    assert not response.entries and response.parent_missing == (stored == 1)
+    assert read.await_count == 1
+
+
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     ("overrides", "field"),
