@@ -113,7 +113,7 @@ class CheckpointSettings:
         upload_bytes_per_s: Maximum average upload rate, or 0 for no limit.
         upload_only_in_drain: Whether chunks stay in RAM and on the SSD until a drain.
         min_tail_prefill_ms: A sequence that is computed faster than this is not stored. A longer sequence's tail
-            that is computed faster than this is uploaded only during a drain.
+            that is computed faster than this is uploaded only during a drain. It also limits the chunks that `linger`.
         put_timeout_s: Time limit for one attempt to upload an object. Above 16 MiB it grows in proportion.
     """
 
