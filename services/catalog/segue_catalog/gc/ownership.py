@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import json
 import secrets
+import time
 from contextlib import aclosing
 from functools import partial
 from typing import Literal, NamedTuple
@@ -69,6 +70,9 @@ class BucketOwnership:
         self._key = keys.ownership(store.config.bucket)
         # What `refresh` had read from etcd when this process last wrote the metadata backup. None forces a new backup.
         self._saved_state: tuple[tuple[KeyValue, ...], ...] | None = None
+        # etcd's ownership record when `refresh` last found the bucket's to match, and the monotonic time of that.
+        self._confirmed: KeyValue | None = None
+        self._confirmed_at = 0.0
 
     async def require(self) -> KeyValue:
         """Return etcd's ownership record if this cluster owns the bucket, or raise `BucketNotOwnedError`."""
@@ -98,26 +102,36 @@ class BucketOwnership:
         """Return whether this cluster has ever claimed the bucket. This reads only etcd."""
         return await self._etcd.get(self._key) is not None
 
-    async def refresh(self, *, advance: bool) -> None:
+    async def refresh(self, *, advance: bool, max_age_s: float = 0.0) -> None:
         """`claim` the bucket. If the metadata has changed, advance the counter and write a new backup.
 
         Args:
             advance: Whether to advance the counter in any case, because chunks have been published.
+            max_age_s: For this long after a check, the bucket is read again only if there is something to write or
+                etcd's record has changed. That delays only the news of an adoption, and every deletion checks anew.
         """
         keys = self._keys
         # The cleanup version is a key that changes with every retention limit. It stands in for the many limits, which
         # are read only after a change. A purge changes that key too, and thus advances the counter.
         reads: list[Read] = [Get(keys.cleanup_version), *map(GetPrefix, (keys.models, keys.names, keys.bundles))]
-        state = (await self._etcd.read(reads)).reads
+        results = (await self._etcd.read([Get(self._key), *reads])).reads
+        ownership = results[0]
+        state = results[1:]
         _version, models, names, bundles = state
         metadata = [*models, *names, *bundles]
         is_changed = state != self._saved_state
+        is_confirmed = ownership == (self._confirmed,) and time.monotonic() < self._confirmed_at + max_age_s
+        if is_confirmed and not (advance or is_changed):
+            return
+        self._confirmed = None
         if is_changed:
             metadata += [kv async for page in self._etcd.scan(keys.retentions) for kv in page]
 
         # Ownership is checked after the reads. If etcd had lost its data before them, the check raises, and the empty
         # result does not overwrite the backup.
         in_etcd = await self.claim()
+        self._confirmed = in_etcd
+        self._confirmed_at = time.monotonic()
         if advance or is_changed:
             await self._advance_counter(in_etcd)
 

@@ -19,6 +19,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from segue.s3.errors import StoreError
@@ -43,6 +44,8 @@ from segue_catalog.settings import CatalogSettings
 log = get_logger(__name__)
 
 TICK_S = 2.0
+# While neither chunks nor etcd's records change, the bucket's ownership record is read only once in this many ticks.
+_IDLE_OWNERSHIP_TICKS = 5
 # Each collection searches this many of the bucket's objects for orphans, and the next one continues after them.
 _LISTED_OBJECTS_PER_COLLECTION = 100_000
 _COLLECTION_RETRY_S = 300.0
@@ -115,7 +118,7 @@ class Upkeep:
                 ("renewing the collection lock", self.lock.renew),
                 ("measuring etcd", self.measure_etcd),
                 ("measuring the cache", self.measure_cache),
-                ("checking the bucket's ownership", self.refresh_ownership),
+                ("checking the bucket's ownership", partial(self.refresh_ownership, _IDLE_OWNERSHIP_TICKS * TICK_S)),
                 ("deleting abandoned objects", self.discard_abandoned),
                 ("eviction", self.evict_while_exceeded),
                 ("eviction of images", self.evict_images),
@@ -147,12 +150,16 @@ class Upkeep:
         schedule = await self._read_schedule()
         self._metrics.collection_overdue.set(max(0.0, schedule.overdue_s))
 
-    async def refresh_ownership(self) -> None:
-        """Check that this cluster owns the bucket, and advance the ownership counter if chunks have been published."""
+    async def refresh_ownership(self, max_age_s: float = 0.0) -> None:
+        """Check that this cluster owns the bucket, and advance the ownership counter if chunks have been published.
+
+        Args:
+            max_age_s: As for `BucketOwnership.refresh`.
+        """
         commits = self._publisher.commits
         has_published = commits != self._commits_at_refresh
         try:
-            await self.ownership.refresh(advance=has_published)
+            await self.ownership.refresh(advance=has_published, max_age_s=max_age_s)
         except BucketNotOwnedError as error:
             if self._budget.owns_bucket:
                 log.error("uploads and garbage collection have stopped", error=str(error))

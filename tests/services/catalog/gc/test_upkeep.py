@@ -20,9 +20,10 @@ from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError, EtcdPermissionError, EtcdUnavailableError
 from segue_catalog.etcd.transaction import MAX_OPERATIONS
 from segue_catalog.gc.collector import Collector
+from segue_catalog.gc.ownership import OWNERSHIP_KEY
 from segue_catalog.gc.upkeep import Upkeep
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, TOKENS, Tenant, hashes, make_tokens
-from tests.services.catalog.support.memory_catalog import MemoryCatalog, chain_of
+from tests.services.catalog.support.memory_catalog import MemoryCatalog, RequestCounter, chain_of
 from tests.services.catalog.support.server import TIMEOUT_S, RunningCatalog
 from tests.support.polling import until
 
@@ -73,6 +74,31 @@ async def test_schedule_survives_restarts_and_only_the_lock_holder_follows_it() 
         assert await collects(await lock_holder(cluster))
     cluster.now_ms -= DAY_MS  # The previous holder's clock was wrong.
     assert await collects(await lock_holder(cluster))
+
+
+async def test_idle_tick_reads_neither_the_bucket_nor_the_lock() -> None:
+    counter = RequestCounter()
+    upkeep = MemoryCatalog().process(counter).upkeep
+    for _ in range(4):
+        counter.requests = 0
+        await upkeep.lock.renew()
+        await upkeep.refresh_ownership(max_age_s=math.inf)
+    assert counter.requests <= 2, "the lease, and etcd's ownership record with the metadata"
+
+
+async def test_idle_catalog_notices_a_loss_in_etcd_at_once_and_an_adoption_when_it_publishes() -> None:
+    for fault in ("loss", "adoption"):
+        cluster = MemoryCatalog()
+        servicer = cluster.process()
+        for _ in range(2):
+            await servicer.upkeep.refresh_ownership(max_age_s=math.inf)
+        if fault == "loss":
+            del cluster.etcd.keys[cluster.keys.ownership(servicer.store.config.bucket)]
+        else:
+            await servicer.store.put(OWNERSHIP_KEY, b"another 0")
+            servicer.publisher.commits += 1
+        await servicer.upkeep.refresh_ownership(max_age_s=math.inf)
+        assert not servicer.records.budget.owns_bucket, fault
 
 
 async def test_next_lock_holder_continues_the_search_for_orphans(monkeypatch: pytest.MonkeyPatch) -> None:
