@@ -180,6 +180,9 @@ class EtcdServer:
                 "--initial-cluster-state=new",
                 "--logger=zap",
                 "--log-level=warn",
+                # A single member sends no heartbeats, but wakes for each. This is the most that the election timeout
+                # allows, and raising that would also raise the shortest lease.
+                "--heartbeat-interval=200",
                 *durability_flags(self.version),
                 *(_tls_flags(self.certificate) if self.certificate else ()),
             ),

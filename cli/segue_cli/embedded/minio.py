@@ -101,6 +101,8 @@ class MinioServer:
                 str(self.binary),
                 "server",
                 "--quiet",
+                # ETags are then random. Computing them as MD5 hashes would take 40 % of the time for storing a chunk.
+                "--no-compat",
                 f"--address={self.endpoint}",
                 # Certificates in the default folder, ~/.minio/certs, would switch the server to HTTPS.
                 f"--certs-dir={self.data_dir / 'certs'}",
