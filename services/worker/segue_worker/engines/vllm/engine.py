@@ -422,7 +422,7 @@ class VllmEngine(Engine):
     def _on_event(self, event: protocol.Event, uncredited_keys: set[bytes]) -> Iterator[EngineEvent]:
         match event:
             case protocol.Sampled():
-                yield from self._on_sampled(event.outputs)
+                yield from self._on_sampled(event)
             case protocol.Prefilled():
                 yield from self._on_prefilled(self._jobs_by_id[event.job], event.end, uncredited_keys)
             case protocol.Started():
@@ -475,9 +475,9 @@ class VllmEngine(Engine):
             yield PrefillFinished(job.assignment, end - job.start, first_token_ms, queued_ms)
         yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
 
-    def _on_sampled(self, outputs: Sequence[protocol.Output]) -> Iterator[EngineEvent]:
+    def _on_sampled(self, sampled: protocol.Sampled) -> Iterator[EngineEvent]:
         may_evict_windows = self._ledger.may_evict_windows
-        for job_id, tokens, logprobs, prompt_logprobs in outputs:
+        for job_id, tokens in sampled.tokens.items():
             job = self._jobs_by_id[job_id]
             job.append(tokens)
             job.computed = len(job.tokens) - 1  # The next step computes the KV cache of the last token.
@@ -487,7 +487,7 @@ class VllmEngine(Engine):
             has_entered_page = 0 < computed_in_page <= len(tokens)
             if has_entered_page:
                 self._ledger.advance(job_id, job.computed, prefilling=False)
-            yield TokensGenerated(job.assignment, tokens, logprobs, prompt_logprobs)
+            yield TokensGenerated(job.assignment, tuple(tokens), *sampled.scores.get(job_id, ()))
 
             chunks = self._prefixes.extend(job)
             # The window at the last chunk is normally stored when the job ends. If blocks are scarce, vLLM may have

@@ -132,7 +132,7 @@ class Job:
         if self.image_task and stage.value > JobStage.PREFILLING.value:
             self.image_task.cancel()
 
-    def append(self, tokens: tuple[int, ...]) -> None:
+    def append(self, tokens: Sequence[int]) -> None:
         """Add output tokens, and compute the key of each full page that has none yet."""
         self.tokens.extend(tokens)
         if len(self.tokens) // self.page_size > len(self.keys):

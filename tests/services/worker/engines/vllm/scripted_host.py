@@ -11,7 +11,6 @@ from unittest.mock import patch
 
 from segue.continuation.layout import Layout, OpaqueGroup
 from segue.protocol.catalog_facts import Model
-from segue.protocol.common import NO_PROMPT_LOGPROBS
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.images.fetcher import ImageFetcher
 from segue_worker.engines.vllm.engine import VllmEngine
@@ -73,7 +72,7 @@ def make_info(ready: protocol.Ready) -> EngineInfo:
 
 
 def sampled(job: int, *tokens: int) -> protocol.Sampled:
-    return protocol.Sampled([(job, tokens, (), NO_PROMPT_LOGPROBS)])
+    return protocol.Sampled({job: tokens}, scores={})
 
 
 class ScriptedHost:

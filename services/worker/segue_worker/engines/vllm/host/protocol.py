@@ -30,6 +30,7 @@ the ranks, which all map the memfd, called the shared memory below.
 
 Closing the socket or killing the host ends every vLLM process, and the worker reads end of file when they are gone.
 Messages are pickled, which is safe because only a process and its own child can reach the socket.
+They have no `slots`, with which a frozen dataclass runs Python code for each field that is pickled or unpickled.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ def host_command(python: str, socket_fd: int, memory_fd: int) -> list[str]:
     return [python, "-P", str(script), str(socket_fd), str(memory_fd), *folders]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Start:
     """Load the model.
 
@@ -134,21 +135,21 @@ class Start:
     hidden_files: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Check:
     """Build and check vLLM's config for `start`, whose folder need not have the weights."""
 
     start: Start
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Checked:
     """The answer to `Check`. `device` is the kind that this build of vLLM runs on, such as "cuda"."""
 
     device: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ModelDescription:
     """A rank's description of the loaded model and its KV cache.
 
@@ -169,7 +170,7 @@ class ModelDescription:
     draft_folder: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Ready:
     """vLLM has started.
 
@@ -193,7 +194,7 @@ class Ready:
     overrides: Mapping[str, Any] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StartFailed:
     """vLLM could not start. `message` is written for the operator."""
 
@@ -204,12 +205,12 @@ class HostStartError(Exception):
     """Raised in the host or a rank to refuse a configuration. The host adds a pointer to `--engine remote`."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class MapMemory:
     """Have every rank map the whole memfd, and on a GPU page-lock it."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class MemoryMapped:
     """The answer to `MapMemory`. `page_lock_error` says why a rank could not page-lock it. Copies still work."""
 
@@ -219,7 +220,7 @@ class MemoryMapped:
 # --- Commands ---
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Pin:
     """Keep pages from being evicted until the job starts or is released. Pages that are already gone are skipped."""
 
@@ -227,7 +228,7 @@ class Pin:
     pages: PageKeys
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Load:
     """Copy consecutive pages from the shared memory into the prefix cache, and pin them for a job.
 
@@ -241,7 +242,7 @@ class Load:
     offsets: Mapping[str, int]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Capture:
     """Copy consecutive pages into the shared memory, omitting any group that lacks one of them.
 
@@ -254,7 +255,7 @@ class Capture:
     offsets: Mapping[str, int]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Submit:
     """Run a job from the longest cached prefix.
 
@@ -294,7 +295,7 @@ class Submit:
     owner: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ImageFile:
     """One image of a job. It precedes the job's `Submit`, for each image that does not lie within `pinned_tokens`.
 
@@ -306,7 +307,7 @@ class ImageFile:
     data: bytes = field(repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Grow:
     """Raise a job's `output_tokens`. An unknown or ended job is ignored."""
 
@@ -314,21 +315,21 @@ class Grow:
     output_tokens: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Cancel:
     """Stop a job. An unknown or ended job is ignored."""
 
     job: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Release:
     """Unpin a job's pages. They stay in the prefix cache until vLLM needs their blocks."""
 
     job: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Ping:
     """Ask the thread that runs the steps for a `Pong`. With `clear_cache`, it first evicts every unused page."""
 
@@ -341,7 +342,7 @@ Command = Pin | Load | Capture | ImageFile | Submit | Grow | Cancel | Release | 
 # --- Events ---
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Started:
     """The job's first step was scheduled, and computes from position `cached_tokens`.
 
@@ -354,7 +355,7 @@ class Started:
     shared_tokens: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Prefilled:
     """A step has computed `num_tokens` of a job's input, up to position `end`. It precedes the step's `Sampled`."""
 
@@ -363,21 +364,24 @@ class Prefilled:
     num_tokens: int
 
 
-Output = tuple[int, tuple[int, ...], tuple[TokenLogprobs, ...], PromptLogprobs]
-"""A job's id, its new tokens, their logprobs, and its prompt's logprobs.
-
-Every step has one for each job, and only a plain tuple is pickled without running Python code.
-"""
+Scores = tuple[tuple[TokenLogprobs, ...], PromptLogprobs]
+"""The logprobs of a job's new tokens, and those of its prompt."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Sampled:
-    """One step's tokens, including stop tokens. The KV cache of all but each job's last token now exists."""
+    """One step's output. The KV cache of all but each job's last token now exists.
 
-    outputs: Sequence[Output]
+    Attributes:
+        tokens: The new tokens by job, including stop tokens.
+        scores: By job, for those that have asked for logprobs.
+    """
+
+    tokens: Mapping[int, Sequence[int]]
+    scores: Mapping[int, Scores]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Ended:
     """A job's last event, sent when no step in flight includes it.
 
@@ -392,7 +396,7 @@ class Ended:
     invalid: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Copied:
     """No rank touches the memory of the `Load` or `Capture` with this id any more.
 
@@ -406,14 +410,14 @@ class Copied:
     error: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Released:
     """The job no longer occupies any block."""
 
     job: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Stepped:
     """The cost of one step. `ms` excludes the time for which it waited behind the previous step."""
 
@@ -422,7 +426,7 @@ class Stepped:
     decoding_jobs: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Pong:
     """The answer to a `Ping`."""
 
@@ -430,7 +434,7 @@ class Pong:
 Event = Started | Prefilled | Sampled | Ended | Copied | Released | Stepped | Pong
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Update:
     """Everything that one step or command caused. Apply `cached` and `evicted` before `events`.
 

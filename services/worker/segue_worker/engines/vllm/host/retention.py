@@ -123,9 +123,9 @@ class WindowRetention:
         Returns:
             The decision, or None if no page was completed or the model has no sparse layer group.
         """
-        new_pages = range(self._computed // self._page_size, computed // self._page_size)
-        if not new_pages or not self._groups:
+        if computed // self._page_size <= self._computed // self._page_size or not self._groups:
             return None
+        new_pages = range(self._computed // self._page_size, computed // self._page_size)
         completes_chunk = self._computed // self._chunk_size < computed // self._chunk_size
         self._computed = computed
 

@@ -24,13 +24,12 @@ from segue_worker.engines.grammar import Grammar, load_grammar_tokenizer, valida
 from segue_worker.engines.vllm.host.internals.images import ExpandedPrompt, ImageProcessor
 from segue_worker.engines.vllm.host.internals.requests import (
     JobRequest,
-    StepOutput,
     eos_token_ids,
     prepare_sampling,
     speculates_on_v1,
 )
 from segue_worker.engines.vllm.host.masks import JobMasks
-from segue_worker.engines.vllm.host.protocol import Ended, Output, Submit
+from segue_worker.engines.vllm.host.protocol import Ended, Scores, Submit
 from segue_worker.engines.vllm_sampling import (
     MAX_BIASED_TOKENS,
     choice_seed,
@@ -115,9 +114,8 @@ class Translator:
         job.images = prompt.images
         return job
 
-    def output(self, submit: Submit, output: StepOutput) -> Output:
-        """Convert what a step has sampled for a job."""
-        tokens, scores, prompt_scores = output
+    def scores(self, submit: Submit, scores: Any, prompt_scores: Any) -> Scores:
+        """Convert a job's entry of `StepOutputs.scores`."""
         logprobs: tuple[TokenLogprobs, ...] = ()
         prompt_logprobs = NO_PROMPT_LOGPROBS
         if submit.sampling.logprobs:
@@ -127,7 +125,7 @@ class Translator:
         if prompt_scores is not None:
             parts = _split(prompt_scores, submit.sampling.prompt_logprobs)
             prompt_logprobs = PromptLogprobs(*(tuple(part.ravel().tolist()) for part in parts))
-        return submit.job, tuple(tokens), logprobs, prompt_logprobs
+        return logprobs, prompt_logprobs
 
     def ended(self, submit: Submit, request: JobRequest) -> Ended:
         """Return the last event of a job that vLLM has finished."""

@@ -27,7 +27,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -40,7 +40,8 @@ from segue_worker.engines.vllm.host.arguments import model_overrides
 from segue_worker.engines.vllm.host.connector import Ranks, zero_blocks
 from segue_worker.engines.vllm.host.images import JobImages, Preprocessor
 from segue_worker.engines.vllm.host.internals.config import parse_arguments, prepare_process
-from segue_worker.engines.vllm.host.internals.core import Core, ScheduledRange, watch_ranks
+from segue_worker.engines.vllm.host.internals.core import Core, watch_ranks
+from segue_worker.engines.vllm.host.internals.requests import StepOutputs
 from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
 from segue_worker.engines.vllm.host.ram_tier import preallocate
 from segue_worker.engines.vllm.host.retention import WindowRetention
@@ -59,11 +60,11 @@ class _Job:
     Attributes:
         submit: The worker's command.
         request: vLLM's request, a `JobRequest`. Its `images` is None for text, and otherwise a `JobImages`.
-        retention: Decides which of its windows stay cached. It is None until vLLM starts the job.
+        retention: Decides which of its windows stay cached. It is None until vLLM starts the job, and always
+            for a model without sparse layer groups.
         abort_event: The `Ended` to send, if the host has aborted it. It is None for a job that vLLM finishes.
         had_nan: Whether a step has computed NaN logits for it.
-        prefilled: Whether its whole input is computed.
-        steps_in_flight: The scheduled steps that include it and are not done.
+        started: Whether its first step has been scheduled.
     """
 
     submit: protocol.Submit
@@ -71,8 +72,7 @@ class _Job:
     retention: WindowRetention | None = None
     abort_event: protocol.Ended | None = None
     had_nan: bool = False
-    prefilled: bool = False
-    steps_in_flight: int = 0
+    started: bool = False
 
 
 @dataclass(slots=True)
@@ -80,12 +80,14 @@ class _Step:
     """A step that is scheduled but not done.
 
     Attributes:
-        ranges: For each job, a tuple (job id, start, end) with the token positions that the step computes.
+        tokens: How many tokens it computes, by request id.
+        prefills: The positions that it computes of each job's input. Its other jobs decode.
         scheduled_at: In seconds, on the monotonic clock.
         blocks: The blocks that vLLM has already entered into its prefix cache, and that this step will fill.
     """
 
-    ranges: Sequence[ScheduledRange]
+    tokens: Mapping[str, int]
+    prefills: dict[_Job, range]
     scheduled_at: float
     blocks: Mapping[int, BlockName]
 
@@ -120,12 +122,14 @@ class Server:
         self._core = core = Core(engine, model)
         self._translator = Translator(config, engine, Path(start.tokenizer) if start.tokenizer else None, processor)
         self._layout = model.layout
+        self._has_sparse_groups = bool(model.layout.sparse_groups)
         self._pages = PageCache(core.pool, model.cache_groups)
 
         self._lock = threading.Lock()
         # From the commands thread to the steps thread. The worker's admission bounds this queue.
         self._inbox: queue.SimpleQueue[_Job | protocol.Grow | protocol.Cancel | protocol.Ping] = queue.SimpleQueue()
         self._jobs: dict[int, _Job] = {}
+        self._prefilling: dict[int, _Job] = {}  # Started jobs whose input is not all scheduled yet.
         self._ending: list[_Job] = []  # Jobs that vLLM has finished, but that a step in flight may include.
         self._releasing: list[int] = []  # The ids of jobs whose `Release` is not answered yet.
         self._image_files: dict[int, dict[str, bytes]] = {}  # By job id and digest, until the job's `Submit`.
@@ -299,48 +303,61 @@ class Server:
             blocks = [block for table in job.request.block_tables for block in table if block]
             self._pages.pin_failed_job(job_id, blocks)
 
-    def _on_scheduled(self, ranges: Sequence[ScheduledRange]) -> None:
-        self._steps_in_flight.append(_Step(ranges, time.monotonic(), self._pages.take_unfilled()))
-        for job_id, start, _ in ranges:
+    def _on_scheduled(self, tokens: Mapping[str, int], new_jobs: Iterable[int]) -> None:
+        """Handle a new step, given how many tokens it computes by request id, and the jobs that it brings in."""
+        step = _Step(tokens, {}, time.monotonic(), self._pages.take_unfilled())
+        for job_id in new_jobs:
             job = self._jobs[job_id]
-            job.steps_in_flight += 1
-            is_first_step = job.retention is None
-            if is_first_step:
-                self._on_started(job, cached_tokens=start)
+            if not job.started:  # Otherwise vLLM has preempted it.
+                self._on_started(job, cached_tokens=job.request.num_computed_tokens - tokens[job.request.request_id])
+
+        for job in [job for job in self._prefilling.values() if job.request.request_id in tokens]:
+            end = job.request.num_computed_tokens
+            start = end - tokens[job.request.request_id]
+            input_tokens = job.request.input_tokens
+            step.prefills[job] = range(start, min(end, input_tokens))  # vLLM may pad the last step with draft tokens.
+            if end >= input_tokens:
+                del self._prefilling[job.submit.job]
+        self._steps_in_flight.append(step)
         self._send_update()
 
     def _on_started(self, job: _Job, cached_tokens: int) -> None:
         """Handle the scheduling of a job's first step, which computes from position `cached_tokens`."""
         job_id = job.submit.job
+        job.started = True
+        self._prefilling[job_id] = job
         shared = self._core.shared_tokens(job.request)  # The prefix that earlier requests have computed too.
-        job.retention = WindowRetention(self._layout, cached_tokens, shared, len(job.submit.tokens))
-        windows_at_start = job.retention.first_pages()
-        self._pages.keep(self._core.pool.keys_of(job.request, windows_at_start))
+        if self._has_sparse_groups:
+            job.retention = WindowRetention(self._layout, cached_tokens, shared, len(job.submit.tokens))
+            windows_at_start = job.retention.first_pages()
+            self._pages.keep(self._core.pool.keys_of(job.request, windows_at_start))
         self._events.append(protocol.Started(job_id, cached_tokens, shared))
         self._pages.release(job_id)  # The pins are no longer needed, because vLLM holds the job's blocks until it ends.
 
-    def _on_step_done(self, sampled: Mapping[int, Any], finished: Sequence[int]) -> None:
-        """Handle the end of the oldest step, given vLLM's outputs by job id, and the ids of the finished jobs."""
+    def _on_step_done(self, outputs: StepOutputs) -> None:
+        """Handle the end of the oldest step."""
         step = self._steps_in_flight.popleft()
         # vLLM caches some blocks only while it handles a step's output. Such blocks are already filled.
         self._pages.on_filled({**step.blocks, **self._pages.take_unfilled()})
-        if step.ranges:
+        if step.tokens:
             self._record_progress(step)
+        if self._has_sparse_groups:
             self._retain_windows(step)
 
-        outputs = [self._translator.output(self._jobs[job].submit, output) for job, output in sampled.items()]
-        if outputs:
-            self._events.append(protocol.Sampled(outputs))
-        self._ending += (self._jobs[job] for job in finished)
+        if outputs.tokens:
+            scores = {job: self._translator.scores(self._jobs[job].submit, *raw) for job, raw in outputs.scores.items()}
+            self._events.append(protocol.Sampled(outputs.tokens, scores))
+        self._ending += [self._jobs[job] for job in outputs.finished]
         self._send_update()
 
     def _retain_windows(self, step: _Step) -> None:
         """Keep or discard the pages of sliding windows and recurrent state that a step has completed."""
         keys_of = self._core.pool.keys_of
-        for job_id, _, end in step.ranges:
+        for job_id in map(int, step.tokens):
             job = self._jobs[job_id]
-            # The step's range may include rejected draft tokens, and the job's newest token has no KV cache yet.
-            computed = min(end, job.request.num_tokens - 1)
+            computed = job.request.num_tokens - 1  # The job's newest token has no KV cache yet.
+            if job in step.prefills:
+                computed = min(computed, step.prefills[job].stop)
             decision = job.retention.advance(computed) if job.retention else None
             if decision is None:
                 continue
@@ -350,21 +367,14 @@ class Server:
             self._pages.discard(keys_of(job.request, decision.discard))
 
     def _record_progress(self, step: _Step) -> None:
-        """Update the jobs of a finished step, and add their `Prefilled` events and the step's `Stepped`."""
-        prefill_tokens = decoding_jobs = 0
-        for job_id, start, end in step.ranges:
-            job = self._jobs[job_id]
-            job.steps_in_flight -= 1
-            if job.had_nan:
-                continue
-            if job.prefilled:
-                decoding_jobs += 1
-            else:
-                input_end = min(end, len(job.submit.tokens))  # vLLM may pad the last step with draft tokens.
-                prefill_tokens += input_end - start
-                job.prefilled = input_end == len(job.submit.tokens)
-                self._events.append(protocol.Prefilled(job_id, input_end, input_end - start))
+        """Add the `Prefilled` events and the `Stepped` of a finished step."""
+        prefill_tokens = 0
+        for job, positions in step.prefills.items():
+            if not job.had_nan:
+                prefill_tokens += len(positions)
+                self._events.append(protocol.Prefilled(job.submit.job, positions.stop, len(positions)))
         self._prefilled_tokens += prefill_tokens
+        decoding_jobs = len(step.tokens) - len(step.prefills)
 
         # With async scheduling, a step is scheduled while the previous step still runs.
         began = max(step.scheduled_at, self._last_step_end)
@@ -400,9 +410,12 @@ class Server:
 
     def _end_jobs(self) -> None:
         """Clean up each finished job that no step in flight includes, and add its `Ended`."""
-        for job in [job for job in self._ending if not job.steps_in_flight]:
+        for job in list(self._ending):
+            if any(job.request.request_id in step.tokens for step in self._steps_in_flight):
+                continue
             self._ending.remove(job)
             del self._jobs[job.submit.job]
+            self._prefilling.pop(job.submit.job, None)
             if job.request.images:
                 job.request.images.move_to(len(job.submit.tokens))  # This frees the remaining images.
             if job.retention:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from segue import portability
-from segue.protocol.common import PromptLogprobs, TokenLogprobs
+from segue.protocol.common import NO_PROMPT_LOGPROBS, PromptLogprobs, TokenLogprobs
 from segue_worker.engines.vllm.host import protocol
 
 T = TypeVar("T")
@@ -52,7 +52,12 @@ class Host:
 
     def events(self, kind: type[T], **fields: object) -> list[T]:
         events: list[Any] = [event for update in self.updates for event in update.events]
-        events += [Output(*output) for step in events if isinstance(step, protocol.Sampled) for output in step.outputs]
+        events += [
+            Output(job, tuple(tokens), *step.scores.get(job, ((), NO_PROMPT_LOGPROBS)))
+            for step in events
+            if isinstance(step, protocol.Sampled)
+            for job, tokens in step.tokens.items()
+        ]
         of_kind = (event for event in events if isinstance(event, kind))
         return [event for event in of_kind if all(getattr(event, name) == value for name, value in fields.items())]
 

@@ -5,6 +5,9 @@ twice. The budget applies the same rules, those of `host.block_usage`, to the bl
 
     unreserved blocks = free blocks - blocks that the running requests have yet to allocate - headroom
 
+Counting that visits every running request. So the budget also keeps an upper bound of the last two terms, which stays
+valid while requests advance and end. It counts again only when a request does not fit under that bound.
+
 The host makes these calls:
 
     request_growth   when the worker has raised a reservation
@@ -23,12 +26,31 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from segue.continuation.layout import OpaqueGroup
 from segue_worker.engines.vllm.host.block_usage import BlockUsage, GroupUsage
 from segue_worker.engines.vllm.host.internals.names import require
 from segue_worker.engines.vllm.host.protocol import ModelDescription
+
+
+class _Need(NamedTuple):
+    """The blocks that some requests need to reach their last reserved tokens.
+
+    Attributes:
+        to_allocate: The own blocks that they have yet to allocate. This is negative while they hold transient blocks.
+            Take a request with 5 own and 7 transient blocks, which holds 9 during a step. It has -4 to allocate: the
+            headroom counts all 7, but 4 of them have already left the free blocks, and must not be subtracted twice.
+        transient: The sum of their peaks of transient blocks.
+        bound: The most that the other two can add up to, now or after any later step.
+    """
+
+    to_allocate: int = 0
+    transient: int = 0
+    bound: int = 0
+
+    def plus(self, other: _Need) -> _Need:
+        return _Need(self.to_allocate + other.to_allocate, self.transient + other.transient, self.bound + other.bound)
 
 
 class BlockBudget:
@@ -46,11 +68,12 @@ class BlockBudget:
         self._lookahead_tokens: int = self._steps_in_flight * scheduler.num_spec_tokens + scheduler.num_lookahead_tokens
         self._pending_growth: dict[Any, int] = {}  # By request, the new `reserved_tokens` that it is waiting for.
 
-        # The sums of `_blocks_to_finish` over the first `_summed_requests` of the running requests. Hundreds can start
+        # The sum of `_blocks_to_finish` over the first `_summed_requests` of the running requests. Hundreds can start
         # in one step, and vLLM appends each to its list, so only the new ones have to be added.
         self._summed_requests = 0
-        self._sum_to_allocate = 0
-        self._sum_transient = 0
+        self._sum = _Need()
+        # The `bound` of the latest count, plus that of each start and growth since. It is infinite if it is not known.
+        self._bound = math.inf
 
         # The scheduler looks up a request's cached prefix right after `fits` has done so. To save that second lookup,
         # vLLM's method is replaced by one that returns the result of the first.
@@ -69,33 +92,38 @@ class BlockBudget:
             usages.index(usage): replace(usage, count=count) for usage, count in Counter(usages).items()
         }
         self._recurrent_names = {group.name for group in model.layout.groups if group.recurrent}
+        self._frees_behind = any(usage.kept_tokens is not None for usage in usages)
         self.block_usage = BlockUsage(tuple(self._usage_by_group.values()), self._lookahead_tokens)
 
     def invalidate(self) -> None:
         """Record that the scheduler is about to change its running requests."""
         self._summed_requests = 0
-        self._sum_to_allocate = 0
-        self._sum_transient = 0
+        self._sum = _Need()
         self._last_lookup = {}
 
     def unreserved_blocks(self) -> int:
         """Return the free blocks that the running requests will not need for their reserved tokens."""
-        return self._unreserved_after(more_to_allocate=0, more_transient=0)
+        return self._unreserved_after(_Need())
 
     def fits(self, request: Any) -> bool:
         """Return whether a waiting request could start now and never cause a preemption."""
         if not self._scheduler.running:  # Waiting would free no block.
+            self._bound = math.inf
             return True
         lookup = self._vllm_get_computed_blocks(request)
         self._last_lookup = {request: lookup}
         cached_blocks, cached_tokens = lookup[:2]
         reused = cached_blocks.blocks  # By cache group.
 
-        to_allocate, transient = self._blocks_to_finish(request, cached_tokens, request.reserved_tokens, reused)
+        need = self._blocks_to_finish(request, cached_tokens, request.reserved_tokens, reused)
         # Cached blocks that no request uses count as free now, but not once this request has started.
+        evictable = 0
         for index, usage in self._usage_by_group.items():
-            to_allocate += usage.count * self._managers[index]._get_num_evictable_blocks(reused[index])
-        return self._unreserved_after(to_allocate, transient) >= 0
+            evictable += usage.count * self._managers[index]._get_num_evictable_blocks(reused[index])
+        if not self._has_room(need.plus(_Need(to_allocate=evictable))):
+            return False
+        self._bound += need.bound
+        return True
 
     def request_growth(self, request: Any, length: int) -> None:
         """Ask for a request's `reserved_tokens` to become `length`. `grant_growth` sets it as soon as that fits."""
@@ -125,26 +153,26 @@ class BlockBudget:
         vLLM does that only when it schedules a request again. That is too late for a request that waits to grow, and
         for a prefill's transient blocks, which a request that comes earlier in the next step may need.
         """
+        if not self._frees_behind:
+            return
         for request in filter(None, map(self._scheduler.requests.get, request_ids)):  # vLLM has dropped finished ones.
             # The last step of a prefill adds the first output token.
-            was_prefilling = request.num_tokens <= request.input_tokens + 1
-            if request.at_reservation_limit or was_prefilling:
+            is_decoding_freely = request.input_tokens + 1 < request.num_tokens < request.reserved_tokens
+            if not is_decoding_freely:
                 finished = max(0, request.num_computed_tokens - request.num_in_flight_tokens)
                 self._coordinator.remove_skipped_blocks(request.request_id, finished, request.num_prompt_tokens)
 
     def _reserve_growth(self, request: Any, length: int) -> bool:
         """Add the blocks for a running request's growth to the sums, or return False if they do not fit yet."""
-        to_allocate, transient = self._blocks_of_running(request, length)
-        old_to_allocate, old_transient = self._blocks_of_running(request, request.reserved_tokens)
-        more_to_allocate = to_allocate - old_to_allocate
-        more_transient = transient - old_transient
-        if not more_to_allocate and not more_transient:
-            return True
-
-        if self._unreserved_after(more_to_allocate, more_transient) < 0 and not self._is_deadlocked():
+        new = self._blocks_of_running(request, length)
+        old = self._blocks_of_running(request, request.reserved_tokens)
+        more = _Need(new.to_allocate - old.to_allocate, new.transient - old.transient, new.bound - old.bound)
+        needs_blocks = more.to_allocate or more.transient
+        if needs_blocks and not self._has_room(more) and not self._is_deadlocked():
             return False
-        self._sum_to_allocate += more_to_allocate
-        self._sum_transient += more_transient
+        self._bound += more.bound
+        if self._summed_requests:  # No request starts before the growth, so the sum has either all or none.
+            self._sum = self._sum.plus(more)
         return True
 
     def _is_deadlocked(self) -> bool:
@@ -166,28 +194,35 @@ class BlockBudget:
         is_unlimited = not limit or limit == (None,)
         return found if found and is_unlimited else self._vllm_get_computed_blocks(request, *limit)
 
-    def _unreserved_after(self, more_to_allocate: int, more_transient: int) -> int:
+    def _has_room(self, more: _Need) -> bool:
+        """Return whether a further reservation fits."""
+        if self._bound + more.to_allocate + more.transient <= self._free_blocks():
+            return True
+        return self._unreserved_after(more) >= 0
+
+    def _unreserved_after(self, more: _Need) -> int:
         """Return the unreserved blocks that would remain after a further reservation, which can be negative.
 
-        This first brings the sums up to date, by adding the requests that have started since the last call.
+        This first brings the sum up to date, by adding the requests that have started since the last call.
         """
         for request in self._scheduler.running[self._summed_requests :]:
-            to_allocate, transient = self._blocks_of_running(request, request.reserved_tokens)
+            self._sum = self._sum.plus(self._blocks_of_running(request, request.reserved_tokens))
             self._summed_requests += 1
-            self._sum_to_allocate += to_allocate
-            self._sum_transient += transient
+        self._bound = self._sum.bound
 
-        free: int = self._scheduler.kv_cache_manager.block_pool.get_num_free_blocks()
-        headroom = self.block_usage.headroom(self._sum_transient + more_transient)
-        return free - self._sum_to_allocate - more_to_allocate - headroom
+        total = self._sum.plus(more)
+        return self._free_blocks() - total.to_allocate - self.block_usage.headroom(total.transient)
 
-    def _blocks_of_running(self, request: Any, length: int) -> tuple[int, int]:
+    def _free_blocks(self) -> int:
+        return int(self._scheduler.kv_cache_manager.block_pool.get_num_free_blocks())
+
+    def _blocks_of_running(self, request: Any, length: int) -> _Need:
         """Return `_blocks_to_finish` for a running request, from the end of its last finished step."""
         tables = [manager.req_to_blocks[request.request_id] for manager in self._managers]
         finished = request.num_computed_tokens - request.num_in_flight_tokens
         return self._blocks_to_finish(request, finished, length, tables)
 
-    def _blocks_to_finish(self, request: Any, start: int, length: int, tables: Sequence[Any]) -> tuple[int, int]:
+    def _blocks_to_finish(self, request: Any, start: int, length: int, tables: Sequence[Any]) -> _Need:
         """Count the blocks that a request needs to get from position `start` to `length` tokens.
 
         Args:
@@ -195,18 +230,12 @@ class BlockBudget:
             start: The tokens whose KV cache is in place.
             length: The length that it will reach, input plus output.
             tables: The blocks that it has or will reuse, by cache group.
-
-        Returns:
-            The own blocks that it has yet to allocate, and the most transient blocks that it takes.
-
-            The first number is negative while the request holds transient blocks. Take a request with 5 own and 7
-            transient blocks, which holds 9 during a step. The result is (-4, 7): the headroom counts all 7, but 4 of
-            them have already left the free blocks, and must not be subtracted twice.
         """
         end = length - 1 + self._lookahead_tokens  # The last token is sampled, but never computed.
         prefilling = start < request.num_tokens - 1
         total_to_allocate = 0
         total_transient = 0
+        total_bound = 0
         for index, usage in self._usage_by_group.items():
             table = tables[index]
             own, transient = usage.peak(start, end, prefilling=prefilling)
@@ -220,7 +249,9 @@ class BlockBudget:
             # Only blocks that the headroom counts can be given back, so the lower limit is `-transient`.
             total_to_allocate += usage.count * max(to_allocate, -transient)
             total_transient += usage.count * transient
-        return total_to_allocate, total_transient
+            # A window or a state gives blocks back, and may then need all of its own blocks anew.
+            total_bound += usage.count * (max(to_allocate, 0) if usage.kept_tokens is None else own + transient)
+        return _Need(total_to_allocate, total_transient, total_bound)
 
     def _usage_of(self, manager: Any, layer_group: OpaqueGroup | None) -> GroupUsage:
         """Derive a cache group's limits from its manager. `layer_group` stores it, and is None for a ring buffer."""

@@ -22,10 +22,11 @@ The scheduler adds four rules to vLLM's own:
 
 from __future__ import annotations
 
+import math
 import multiprocessing.connection
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from itertools import chain
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, compress
 from typing import Any, NamedTuple, NoReturn
 
 from vllm.config import KVTransferConfig as KVTransferConfig
@@ -41,7 +42,7 @@ from segue_worker.engines.vllm.host.device_copy import reserve_copiers
 from segue_worker.engines.vllm.host.internals.budget import BlockBudget
 from segue_worker.engines.vllm.host.internals.names import overrides, require
 from segue_worker.engines.vllm.host.internals.pool import VllmBlockPool
-from segue_worker.engines.vllm.host.internals.requests import StepOutput, read_outputs
+from segue_worker.engines.vllm.host.internals.requests import StepOutputs, read_outputs
 from segue_worker.engines.vllm.host.internals.versions import (
     compute_whole_drafter_windows,
     free_encoder_inputs,
@@ -97,17 +98,13 @@ def watch_ranks() -> NoReturn:
     raise ChildProcessError("a vLLM rank has exited")
 
 
-ScheduledRange = tuple[int, int, int]
-"""A job's id, and the token positions [start, end) that a step computes for it. A plain tuple is fastest to build."""
-
-
 class _StepObserver(NamedTuple):
     """The arguments of `Core.observe_steps`."""
 
     lock: threading.Lock
-    on_scheduled: Callable[[Sequence[ScheduledRange]], None]
+    on_scheduled: Callable[[Mapping[str, int], Iterable[int]], None]
     on_nan: Callable[[int], None]
-    on_done: Callable[[Mapping[int, StepOutput], Sequence[int]], None]
+    on_done: Callable[[StepOutputs], None]
 
 
 @overrides(
@@ -116,8 +113,9 @@ class _StepObserver(NamedTuple):
         "draft_tokens",
         "accepted_tokens",
         "_overtaking",
-        "_order_requests",
-        "_scheduled_range",
+        "_sitting_out",
+        "_prepare_running",
+        "_order_prefills",
     )
 )
 class HostScheduler(Scheduler):  # type: ignore[misc]
@@ -127,12 +125,13 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
     observer: _StepObserver
     preemptions = draft_tokens = accepted_tokens = 0  # Totals since startup.
     _overtaking: Any = None  # The waiting request for which the prefills sit out the latest step.
+    _sitting_out: Sequence[Any] = ()  # The running requests that were kept out of the latest step.
 
     def schedule(self, *args: Any) -> Any:
         with self.observer.lock:
-            self._order_requests()
             self.core.budget.invalidate()
             self.core.budget.grant_growth()
+            self._prepare_running()
             step = super().schedule(*args)
 
             # A request is added without pixels. Attach each image only to the step that encodes it.
@@ -143,25 +142,18 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
                     preprocessed = request.images.inputs[index - request.images.first].result()
                     send_encoder_input(step, request, index, preprocessed)
 
-            scheduled = step.num_scheduled_tokens.items()
-            self.observer.on_scheduled([self._scheduled_range(request_id, count) for request_id, count in scheduled])
+            self.observer.on_scheduled(step.num_scheduled_tokens, [int(new.req_id) for new in step.scheduled_new_reqs])
             return step
 
     def update_from_output(self, step: Any, result: Any) -> Any:
         with self.observer.lock:
             self.core.budget.invalidate()
-            for request_id, count in (result.num_nans_in_logits or {}).items():
-                if count:
-                    self.observer.on_nan(int(request_id))
+            nans = result.num_nans_in_logits or {}
+            for request_id in compress(nans, nans.values()):
+                self.observer.on_nan(int(request_id))
             free_encoder_inputs(step, self.requests)
             by_client = super().update_from_output(step, result)
-
-            sampled: dict[int, StepOutput] = {}
-            finished: list[int] = []
-            for batch in by_client.values():
-                sampled |= read_outputs(batch)
-                finished += [int(output.request_id) for output in batch.outputs if output.finished]
-            self.observer.on_done(sampled, finished)
+            self.observer.on_done(read_outputs(by_client.values(), result))
             self.core.budget.free_skipped(step.num_scheduled_tokens)
             return by_client
 
@@ -175,24 +167,47 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
         self.draft_tokens += num_draft_tokens
         self.accepted_tokens += num_accepted_tokens
 
-    def _order_requests(self) -> None:
-        """Prepare a step. vLLM spends its tokens on the running requests in order, and only then starts others."""
+    def _prepare_running(self) -> None:
+        """Decide which running requests sit out the next step, and how many draft tokens the others may take."""
+        for request in self._sitting_out:
+            request.next_decode_eligible_step = 0
+
+        # Most requests just decode. For these, the tokens so far and in flight are one more than the computed ones.
+        special = [
+            request
+            for request in self.running
+            if request.is_prefill_chunk or request.masks or request.num_computed_tokens + 1 >= request.reserved_tokens
+        ]
+        overtaken = self._order_prefills([request for request in special if request.is_prefill_chunk])
+        self._sitting_out = [request for request in special if request in overtaken or not request.can_join_step()]
+        for request in self._sitting_out:
+            request.next_decode_eligible_step = math.inf  # vLLM skips a running request until this step.
+
+        if self.num_spec_tokens:
+            for request in self.running:
+                if request.next_decode_eligible_step != math.inf:
+                    request.limit_drafts()
+
+    def _order_prefills(self, prefills: Sequence[Any]) -> set[Any]:
+        """Move the running prefills that can be overtaken to the end, and return them if a waiting request does so.
+
+        vLLM spends a step's tokens on the running requests in order, and only then starts others.
+        """
         first = self.waiting.peek_request() if self.waiting else None
         # A request that could not start tries only in every other step. It may need something that a prefill holds.
         may_overtake = first is not None and first.overtakes and first is not self._overtaking
         self._overtaking = first if may_overtake else None
 
         def can_be_overtaken(request: Any) -> bool:
-            if not request.is_prefill_chunk:
-                return False
             # A request that has missed its cached prefix has more to compute than the worker expected.
             is_long: bool = request.num_tokens - request.num_computed_tokens > self.max_num_scheduled_tokens
             return is_long or not request.overtakes
 
-        # A long prefill takes all remaining tokens, so a request that has started after it must not stay behind it.
-        self.running.sort(key=can_be_overtaken)
-        for request in self.running:
-            request.is_overtaken = may_overtake and can_be_overtaken(request)
+        yielding = set(filter(can_be_overtaken, prefills))
+        if yielding:
+            # A long prefill takes all remaining tokens, so a request that has started after it must not stay behind it.
+            self.running.sort(key=yielding.__contains__)
+        return yielding if may_overtake else set()
 
     def _handle_blocked_waiting_request(self, request: Any) -> bool:
         """Return whether a waiting request may start in this step. Despite the name, vLLM asks this for each one."""
@@ -226,10 +241,6 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
         # choose the positions at which states are saved, because a connector has no hook for that.
         count = self.core.limit_step_to_next_state(request, request.num_computed_tokens + cached, count)
         return super()._mamba_block_aligned_split(request, count, cached, external)
-
-    def _scheduled_range(self, request_id: str, count: int) -> ScheduledRange:
-        end = self.requests[request_id].num_computed_tokens  # vLLM has already added this step's tokens.
-        return int(request_id), end - count, end
 
 
 class AsyncHostScheduler(HostScheduler, AsyncScheduler):  # type: ignore[misc]
@@ -312,17 +323,18 @@ class Core:
     def observe_steps(
         self,
         lock: threading.Lock,
-        on_scheduled: Callable[[Sequence[ScheduledRange]], None],
+        on_scheduled: Callable[[Mapping[str, int], Iterable[int]], None],
         on_freeing: Callable[[int, Sequence[int]], None],
         on_nan: Callable[[int], None],
-        on_done: Callable[[Mapping[int, StepOutput], Sequence[int]], None],
+        on_done: Callable[[StepOutputs], None],
     ) -> None:
         """Make the scheduler work under `lock` and report each step. The next may be scheduled before one is done.
 
-        `on_scheduled` receives the positions that a new step will compute.
+        `on_scheduled` receives how many tokens a new step computes, by request id, and the jobs that are new to the
+        ranks. Each request's `num_computed_tokens` already includes these tokens.
         `on_freeing` receives a finished or aborted job and its full-attention blocks, just before vLLM frees them.
         `on_nan` receives a job that had NaN logits, even in mid-prefill, before vLLM handles that step's output.
-        `on_done` receives the output of each job that has new tokens, and the jobs that have finished.
+        `on_done` receives the step's results.
         """
         self.scheduler.observer = _StepObserver(lock, on_scheduled, on_nan, on_done)
         self.connector.on_finished = lambda job, tables: on_freeing(job, self._full_attention_blocks(tables))

@@ -6,7 +6,7 @@ V1 is vLLM's older model runner (`versions.uses_v1_runner`).
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -31,23 +31,18 @@ _FINISH_REASONS = {
 class JobRequest(Request):  # type: ignore[misc]
     """A request that may already have output, and whose grammar Segue evaluates.
 
-    `next_decode_eligible_step` and `spec_token_ids` are plain attributes in vLLM, which its scheduler reads for every
-    step. As properties, they let a request sit out a step or take fewer draft tokens.
-
     Attributes:
         input_tokens: Its length at the start, including earlier output.
         reserved_tokens: The length, input plus output, at which it waits for its reservation to grow.
         masks: Computes the masks of its grammar, or None without a grammar. `masks.is_slow` becomes true once they have
             delayed the batch too much.
         overtakes: Whether it goes before other prompts.
-        is_overtaken: Whether its prefill sits out the step that is being scheduled.
     """
 
     block_tables: Sequence[Sequence[int]] = ()  # The block ids of each cache group, once it has finished.
     images: JobImages | None = None
-    is_overtaken = False
     speculates_on_v1 = False  # Whether its engine uses speculative decoding on V1. `host.sampling` sets this.
-    _drafts: list[int]  # vLLM's constructor sets this, through `spec_token_ids`.
+    spec_token_ids: list[int]  # The draft tokens for the next step. vLLM sets them.
 
     def __init__(
         self,
@@ -103,55 +98,62 @@ class JobRequest(Request):  # type: ignore[misc]
             return math.inf
         return int(self.reserved_tokens - self.num_tokens - self.num_output_placeholders)
 
-    @property
-    def next_decode_eligible_step(self) -> float:
-        """vLLM skips a running request until this step. Infinity makes it sit out, as for growth or a grammar mask."""
-        if self.is_overtaken or self._reserved_tokens_left < 1:
-            return math.inf
-        ready = self.masks is None or self.masks.can_join_step(token_pending=self.num_output_placeholders > 0)
-        return 0 if ready else math.inf
+    def can_join_step(self) -> bool:
+        """Return whether a running request has a reserved token left, and a grammar mask for it if it needs one."""
+        if self._reserved_tokens_left < 1:
+            return False
+        return self.masks is None or self.masks.can_join_step(token_pending=self.num_output_placeholders > 0)
 
-    @next_decode_eligible_step.setter
-    def next_decode_eligible_step(self, _step: int) -> None:
-        """Ignore vLLM's own value, which matters only to pipeline parallelism."""
-
-    @property
-    def spec_token_ids(self) -> list[int]:
-        """The draft tokens for the next step, each of which needs a mask."""
-        if not self._drafts or (self.masks and self.masks.is_slow):
-            return []
+    def limit_drafts(self) -> None:
+        """Drop the draft tokens that the next step must not include."""
+        if self.masks and self.masks.is_slow:  # Each of them needs a mask.
+            self.spec_token_ids = []
+            return
         max_step_tokens = self._reserved_tokens_left
         if self.speculates_on_v1:
             until_min_tokens = self.sampling_params.min_tokens - self.num_output_tokens
             if until_min_tokens > 0:  # V1 forbids stop tokens for a whole step, so the step must end at `min_tokens`.
                 max_step_tokens = min(max_step_tokens, until_min_tokens)
-        # A step adds one token more than it has drafts.
-        if len(self._drafts) < max_step_tokens:
-            return self._drafts
-        return self._drafts[: max(0, int(max_step_tokens) - 1)]
-
-    @spec_token_ids.setter
-    def spec_token_ids(self, drafts: list[int]) -> None:
-        self._drafts = drafts
+        # A step adds one token more than it has drafts. Other requests may share the list, so it is replaced.
+        if len(self.spec_token_ids) >= max_step_tokens:
+            self.spec_token_ids = self.spec_token_ids[: max(0, int(max_step_tokens) - 1)]
 
 
-class StepOutput(NamedTuple):
-    """A job's new tokens, with vLLM's `LogprobsLists` for them and `LogprobsTensors` for its prompt, or None."""
+class StepOutputs(NamedTuple):
+    """The results of one step.
 
-    tokens: list[int]
-    logprobs: Any
-    prompt_logprobs: Any
+    Attributes:
+        tokens: The new tokens of each job that has any, without a token that a failed grammar rejected.
+        scores: For those that have either, vLLM's `LogprobsLists` for the tokens and `LogprobsTensors` for the prompt.
+        finished: The jobs that have finished.
+    """
+
+    tokens: dict[int, list[int]]
+    scores: dict[int, tuple[Any, Any]]
+    finished: list[int]
 
 
-def read_outputs(batch: Any) -> dict[int, StepOutput]:
-    """Return the outputs in an `EngineCoreOutputs` by job, without a token that a failed grammar rejected."""
-    return {
-        int(output.request_id): StepOutput(
-            output.new_token_ids, sample_logprobs(batch, index), output.new_prompt_logprobs_tensors
-        )
-        for index, output in enumerate(batch.outputs)
-        if output.new_token_ids and output.finish_reason != VllmFinishReason.ERROR
-    }
+def read_outputs(batches: Iterable[Any], result: Any) -> StepOutputs:
+    """Read the `EngineCoreOutputs` that vLLM's scheduler has made of a step's `ModelRunnerOutput`."""
+    tokens = {}
+    scores = {}
+    finished = []
+    has_scores = result.logprobs is not None or bool(result.prompt_logprobs_dict)
+    for batch in batches:
+        for index, output in enumerate(batch.outputs):
+            job = int(output.request_id)
+            if output.finish_reason is not None:
+                finished.append(job)
+                if output.finish_reason == VllmFinishReason.ERROR:
+                    continue
+            if not output.new_token_ids:
+                continue
+            tokens[job] = output.new_token_ids
+            if has_scores:
+                logprobs = sample_logprobs(batch, index)
+                if logprobs is not None or output.new_prompt_logprobs_tensors is not None:
+                    scores[job] = (logprobs, output.new_prompt_logprobs_tensors)
+    return StepOutputs(tokens, scores, finished)
 
 
 def eos_token_ids(config: Any) -> list[int]:
