@@ -3,7 +3,7 @@
 The worker's commands name pages, and vLLM manages blocks. A page can take several blocks, whose hashes all begin with
 the page's key (`internals.pool`). Take a page of 32 tokens with the key K:
 
-    layer group   vLLM's cache group   tokens per block   the page's blocks, each as a `BlockName`
+    layer group   vLLM's cache group   tokens per block   the page's `BlockName`s
     full          0                    32                 (0, K + 31)
     window        1                    16                 (1, K + 15), (1, K + 31)
     window        2                    16                 (2, K + 15), (2, K + 31)
@@ -32,15 +32,16 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from itertools import chain
+from typing import Protocol, cast
 
 from segue_worker.engines.vllm.host.protocol import KEY_BYTES, Capture, Copied, Load, PageKeys, Pin
 
 # This keeps the ranks busy, and their sockets never fill. Further copies wait without holding blocks.
 _MAX_STARTED_COPIES = 16
 
-BlockName = tuple[int, bytes]
-"""A vLLM cache group and a block hash, which begins with the key of the block's page."""
+BlockName = bytes
+"""A block's hash and its cache group, as vLLM packs them. It begins with the key of the block's page."""
 
 
 class BlockPool(Protocol):
@@ -51,17 +52,17 @@ class BlockPool(Protocol):
     of the prefix cache, also from within `allocate`, `insert`, `evict` and `evict_unused`.
     """
 
-    def names(self, cache_group: int, key: bytes) -> list[BlockName]:
-        """Return a page's block names in one cache group, in token order, except blocks before its window."""
+    def names(self, cache_groups: Sequence[int], keys: Sequence[bytes]) -> list[BlockName]:
+        """Return the names of these pages' blocks, page by page, except blocks before a page's window."""
 
-    def find(self, name: BlockName) -> int | None:
-        """Return the block that a new request would reuse."""
+    def in_groups(self, cache_groups: Sequence[int], names: Iterable[BlockName]) -> list[BlockName]:
+        """Return the names that belong to these cache groups."""
 
-    def find_pages(self, cache_groups: Sequence[int], keys: Sequence[bytes]) -> list[int | None]:
-        """Return what `find` would for all `names` of these pages, page by page, at a fraction of the cost."""
+    def find(self, names: Iterable[BlockName]) -> list[int | None]:
+        """Return for each name the block that a new request would reuse, or None."""
 
-    def name_of(self, block: int) -> BlockName | None:
-        """Return the name under which a block is cached."""
+    def names_of(self, blocks: Iterable[int]) -> list[BlockName | None]:
+        """Return the name under which each block is cached, or None."""
 
     def allocate(self, count: int) -> list[int]:
         """Take and pin the least recently used free blocks."""
@@ -85,7 +86,7 @@ class BlockPool(Protocol):
         """Like `evict`, but skip the blocks that have a reference."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # It is pickled, like the messages of `protocol`.
 class Copy:
     """A copy for every rank to make.
 
@@ -102,11 +103,13 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class _StartedCopy:
-    """A copy that the ranks are making, with its layer groups and the blocks that are pinned for it."""
+    """A copy that the ranks are making. Its blocks are pinned, and arranged as in `Copy`."""
 
     command: Load | Capture
-    groups: tuple[str, ...]
-    blocks: Mapping[BlockName, int]
+    blocks: Mapping[str, Mapping[int, list[int]]]
+
+    def block_ids(self) -> list[int]:
+        return list(chain.from_iterable(ids for group in self.blocks.values() for ids in group.values()))
 
 
 class PageCache:
@@ -256,16 +259,15 @@ class PageCache:
         """
         copy = self._started_copies.popleft()
         if not error and isinstance(copy.command, Load):
-            for name, block in copy.blocks.items():
-                if self._pool.find(name) is None:  # Otherwise use the block that another load or job has filled.
-                    self._insert_filled(name, block)
-                self._changed[name] = None
+            for group, keys in copy.command.pages.items():
+                for cache_group, blocks in copy.blocks[group].items():
+                    self._insert_filled(self._pool.names([cache_group], keys), blocks)
             # These pages are useless if the restore fails before it has loaded the window that follows them.
             self._jobs_with_unverified_pins.add(copy.command.job)
             self.pin(Pin(copy.command.job, copy.command.pages))
 
-        self._pool.unpin(list(copy.blocks.values()))
-        return Copied(copy.command.id, groups=() if error else copy.groups, error=error)
+        self._pool.unpin(copy.block_ids())
+        return Copied(copy.command.id, groups=() if error else tuple(copy.blocks), error=error)
 
     def is_copying(self) -> bool:
         return bool(self._started_copies)
@@ -274,62 +276,62 @@ class PageCache:
         commands = (*self._waiting_copies, *(copy.command for copy in self._started_copies))
         return any(isinstance(command, Load) and command.job == job for command in commands)
 
-    def _insert_filled(self, name: BlockName, block: int) -> None:
-        """Enter a loaded block into the prefix cache as filled, because no step will fill it."""
-        self._pool.insert(name, block)  # The pool calls `on_cached`, which records the block as unfilled.
-        self._filled.add(block)
-        del self._unfilled[block]
+    def _insert_filled(self, names: Sequence[BlockName], blocks: Sequence[int]) -> None:
+        """Enter loaded blocks into the prefix cache as filled, because no step will fill them."""
+        for name, block, cached in zip(names, blocks, self._pool.find(names), strict=True):
+            if cached is None:  # Otherwise use the block that another load or job has filled.
+                self._pool.insert(name, block)  # The pool calls `on_cached`, which records the block as unfilled.
+                self._filled.add(block)
+                del self._unfilled[block]
+        self._changed.update(dict.fromkeys(names))
 
     def _begin_load(self, command: Load, unreserved_blocks: int) -> Copy | Copied | None:
         """Return a `Copy` if the load begins, an empty `Copied` if it is given up, or None if it must wait."""
-        names = self._names(command.pages)
-        if len(names) > unreserved_blocks:
+        counts = {
+            group: {index: len(self._pool.names([index], keys)) for index in self._cache_groups[group]}
+            for group, keys in command.pages.items()
+        }
+        if sum(sum(by_index.values()) for by_index in counts.values()) > unreserved_blocks:
             if self._started_copies:
                 return None  # The earlier copies may free blocks.
             return Copied(command.id, groups=())
-        blocks = dict(zip(names, self._pool.allocate(len(names)), strict=True))
-        return self._begin(_StartedCopy(command, tuple(command.pages), blocks))
+        blocks = {
+            group: {index: self._pool.allocate(count) for index, count in by_index.items()}
+            for group, by_index in counts.items()
+        }
+        return self._begin(_StartedCopy(command, blocks))
 
     def _begin_capture(self, command: Capture, count_unreserved_blocks: Callable[[], int]) -> Copy | Copied | None:
         """Return a `Copy` if the capture begins, an empty `Copied` if its pages are gone, or None if it must wait."""
-        complete_groups = []
-        blocks: dict[BlockName, int] = {}
+        blocks = {}
         for group, keys in command.pages.items():
             found = self._find_filled(group, keys)
             if found:
-                complete_groups.append(group)
-                blocks |= found
-        if not complete_groups:
+                blocks[group] = found
+        if not blocks:
             return Copied(command.id, groups=())
 
+        copy = _StartedCopy(command, blocks)
+        block_ids = copy.block_ids()
         if self._started_copies:
             # Pinning a block that a job is using takes nothing from the pool. That is the usual case, and needs no
             # count of the unreserved blocks, which visits every running job.
-            taken_from_pool = self._pool.count_unused(blocks.values())
+            taken_from_pool = self._pool.count_unused(block_ids)
             if taken_from_pool and taken_from_pool > count_unreserved_blocks():
                 return None
-        self._pool.pin(list(blocks.values()))
-        return self._begin(_StartedCopy(command, tuple(complete_groups), blocks))
+        self._pool.pin(block_ids)
+        return self._begin(copy)
 
     def _begin(self, copy: _StartedCopy) -> Copy:
         """Record that a copy has started, and return the instruction for the ranks."""
         self._started_copies.append(copy)
-        by_cache_group = defaultdict(list)
-        for (cache_group, _), block in copy.blocks.items():
-            by_cache_group[cache_group].append(block)
-        blocks = {}
-        for group in copy.groups:
-            blocks[group] = {cache_group: by_cache_group[cache_group] for cache_group in self._cache_groups[group]}
-        return Copy(to_device=isinstance(copy.command, Load), offsets=copy.command.offsets, blocks=blocks)
+        return Copy(to_device=isinstance(copy.command, Load), offsets=copy.command.offsets, blocks=copy.blocks)
 
     # --- Tracking which pages are cached, for the worker ---
 
-    def on_cached(self, block: int) -> None:
+    def on_cached(self, block: int, name: BlockName) -> None:
         """Record that a block has entered the prefix cache."""
-        if block in self._filled:
-            return
-        name = self._pool.name_of(block)
-        if name is not None:
+        if block not in self._filled:
             self._unfilled[block] = name
 
     def take_unfilled(self) -> dict[int, BlockName]:
@@ -340,27 +342,34 @@ class PageCache:
 
     def on_filled(self, blocks: Mapping[int, BlockName]) -> None:
         """Record that a finished step has filled these blocks."""
-        for block, name in blocks.items():
-            if self._pool.name_of(block) != name:
+        if not blocks:
+            return
+        duplicates = []
+        current_names = self._pool.names_of(blocks)
+        found = self._pool.find(blocks.values())
+        for (block, name), current_name, oldest in zip(blocks.items(), current_names, found, strict=True):
+            if current_name != name:
                 continue  # It was evicted meanwhile.
             self._filled.add(block)
             self._changed[name] = None
+            if oldest != block:
+                duplicates.append(block)
 
-            # Two blocks can have one name, and a cache hit gets the older. The worker's admission assumes that later
-            # jobs share the block that is in use, so evict the older block if it is free.
-            oldest = self._pool.find(name)
+        # Two blocks can have one name, and a cache hit gets the older. The worker's admission assumes that later jobs
+        # share the block that is in use, so evict the older block if it is free.
+        for block in duplicates:
+            (oldest,) = self._pool.find([blocks[block]])  # An earlier eviction in this loop can change it.
             if oldest is not None and oldest != block:
                 if oldest in self._kept:
                     self._kept.add(block)
                 self._pool.evict_unused([oldest])
 
-    def on_evicting(self, block: int) -> None:
-        """Record that vLLM is about to discard a block's contents."""
+    def on_evicting(self, block: int, name: BlockName | None) -> None:
+        """Record that vLLM is about to discard a block's contents. `name` is None if it is not cached."""
         self._filled.discard(block)
         self._kept.discard(block)
         if block in self.evicted_last:  # The rest of that window is useless now, so evict it before other windows.
             self._stop_deferring_eviction(self.evicted_last[block])
-        name = self._pool.name_of(block)
         if name is not None:
             self._changed[name] = None
 
@@ -371,35 +380,36 @@ class PageCache:
         """
         cached: dict[str, list[bytes]] = {}
         evicted: dict[str, list[bytes]] = {}
+        if not self._changed:
+            return cached, evicted
         for group, cache_groups in self._cache_groups.items():
-            changed_keys = dict.fromkeys(
-                block_hash[:KEY_BYTES] for cache_group, block_hash in self._changed if cache_group in cache_groups
-            )
-            for key in changed_keys:
-                report = cached if self._find_filled(group, [key]) else evicted
-                report.setdefault(group, []).append(key)
+            keys = list({name[:KEY_BYTES]: None for name in self._pool.in_groups(cache_groups, self._changed)})
+            blocks = self._pool.find(self._pool.names(cache_groups, keys))
+            incomplete = {
+                keys[index * len(keys) // len(blocks)]  # All pages have the same number of blocks.
+                for index, block in enumerate(blocks)
+                if block not in self._filled
+            }
+            if len(incomplete) < len(keys):
+                cached[group] = [key for key in keys if key not in incomplete]
+            if incomplete:
+                evicted[group] = [key for key in keys if key in incomplete]
         self._changed.clear()
         return cached, evicted
 
     def _find(self, pages: PageKeys) -> list[int | None]:
         """Return all blocks of these pages, with None for each block that is not cached."""
-        return [block for group in pages for block in self._pool.find_pages(self._cache_groups[group], pages[group])]
-
-    def _find_filled(self, group: str, keys: Sequence[bytes]) -> dict[BlockName, int]:
-        """Return all blocks of these pages, or none if any is missing or unfilled."""
-        blocks = {}
-        for name in self._names({group: keys}):
-            block = self._pool.find(name)
-            if block is None or block not in self._filled:
-                return {}
-            blocks[name] = block
+        blocks = []
+        for group, keys in pages.items():
+            blocks += self._pool.find(self._pool.names(self._cache_groups[group], keys))
         return blocks
 
-    def _names(self, pages: PageKeys) -> list[BlockName]:
-        return [
-            name
-            for group, keys in pages.items()
-            for key in keys
-            for cache_group in self._cache_groups[group]
-            for name in self._pool.names(cache_group, key)
-        ]
+    def _find_filled(self, group: str, keys: Sequence[bytes]) -> dict[int, list[int]]:
+        """Return the blocks of these pages by cache group, or nothing if any is missing or unfilled."""
+        by_cache_group = {}
+        for index in self._cache_groups[group]:
+            blocks = self._pool.find(self._pool.names([index], keys))
+            if not blocks or not self._filled.issuperset(blocks):
+                return {}
+            by_cache_group[index] = cast("list[int]", blocks)
+        return by_cache_group

@@ -1,8 +1,10 @@
 """Reservations on vLLM's own scheduler, with two steps in flight. They use unittest, like `internals_checks`."""
 
+import cProfile
 import random
 import unittest
 from collections import deque
+from unittest.mock import patch
 
 from vllm.v1.outputs import ModelRunnerOutput
 
@@ -40,6 +42,13 @@ class Steps:
             if len(self._in_flight) == 2:
                 self.scheduler.update_from_output(*self._in_flight.popleft())
             assert not self.scheduler.preemptions
+            self._check_bound()
+
+    def _check_bound(self) -> None:
+        """The budget's bound must never promise more than an exact count would."""
+        budget = self.core.budget
+        needs = [budget._blocks_of_running(request, request.reserved_tokens) for request in self.scheduler.running]
+        assert budget._bound >= sum(need.to_allocate + need.transient for need in needs)
 
 
 class BudgetTest(unittest.TestCase):
@@ -118,6 +127,34 @@ class BudgetTest(unittest.TestCase):
                 least_free = min(least_free, steps.core.pool.free_blocks)
             steps.run(2)
             assert (requests, steps.core.pool.free_blocks) == ([], 110) and least_free < 10, (seed, least_free)
+
+
+class WorkTest(unittest.TestCase):
+    def test_requests_start_and_grow_without_a_count_of_the_others_while_blocks_are_plentiful(self) -> None:
+        for window in (None, 512):
+            steps = Steps(blocks=2_000, window=window)
+            running = [steps.add(prompt=8, reserved=50, answer=200) for _ in range(30)]
+            steps.run(3)
+            budget = steps.core.budget
+            with patch.object(budget, "_unreserved_after", wraps=budget._unreserved_after) as count:
+                for request in running[:10]:
+                    steps.grow(request, 150)
+                    steps.add(prompt=40, reserved=50, answer=200)
+                    steps.run()
+            assert (len(steps.scheduler.running), running[9].reserved_tokens, count.call_count) == (40, 150, 0)
+
+    def test_a_decode_step_of_a_dense_model_runs_only_the_hasher_for_each_request(self) -> None:
+        def count_own_calls(requests: int) -> int:
+            steps = Steps(blocks=200)
+            for _ in range(requests):
+                steps.add(prompt=8, reserved=20, answer=200)
+            steps.run(3)
+            with cProfile.Profile() as profile, patch.object(steps, "_check_bound"):
+                steps.run()
+            functions = (entry for entry in profile.getstats() if not isinstance(entry.code, str))
+            return sum(entry.callcount for entry in functions if "segue_worker" in entry.code.co_filename)
+
+        assert count_own_calls(50) - count_own_calls(10) == 40
 
 
 class OvertakingTest(unittest.TestCase):

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from unittest.mock import Mock
 
 from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
-from segue_worker.engines.vllm.host.protocol import Capture, Copied, Load, Pin
+from segue_worker.engines.vllm.host.protocol import KEY_BYTES, Capture, Copied, Load, Pin
 
 
 class Pool:
@@ -19,17 +19,17 @@ class Pool:
     def unreserved_blocks(self) -> int:
         return self.size - len(+self.references)
 
-    def names(self, cache_group: int, key: bytes) -> list[BlockName]:
-        return [(cache_group, key)]
+    def names(self, cache_groups: Sequence[int], keys: Sequence[bytes]) -> list[BlockName]:
+        return [key + bytes([index]) for key in keys for index in cache_groups]
 
-    def find(self, name: BlockName) -> int | None:
-        return self.cached.get(name)
+    def in_groups(self, cache_groups: Sequence[int], names: Iterable[BlockName]) -> list[BlockName]:
+        return [name for name in names if name[-1] in cache_groups]
 
-    def find_pages(self, cache_groups: Sequence[int], keys: Sequence[bytes]) -> list[int | None]:
-        return [self.find((index, key)) for key in keys for index in cache_groups]
+    def find(self, names: Iterable[BlockName]) -> list[int | None]:
+        return list(map(self.cached.get, names))
 
-    def name_of(self, block: int) -> BlockName | None:
-        return next((name for name, found in self.cached.items() if found == block), None)
+    def names_of(self, blocks: Iterable[int]) -> list[BlockName | None]:
+        return list(map({block: name for name, block in self.cached.items()}.get, blocks))
 
     def allocate(self, count: int) -> list[int]:
         blocks = list(range(len(self.references), len(self.references) + count))
@@ -38,7 +38,7 @@ class Pool:
 
     def insert(self, name: BlockName, block: int) -> None:
         self.cached[name] = block
-        self.on_cached(block)
+        self.on_cached(block, name)
 
     def pin(self, blocks: Sequence[int]) -> None:
         self.references.update(blocks)
@@ -130,25 +130,61 @@ def test_a_failed_load_caches_and_holds_nothing() -> None:
 def test_a_job_cannot_discard_a_page_that_another_has_pinned_or_kept() -> None:
     pool = Pool(size=100)
     cache = PageCache(pool, {"window": (0,)})
-    pool.cached = {(0, key): block for block, key in enumerate((b"pinned", b"kept", b"neither"))}
+    pool.cached = {key + b"\0": block for block, key in enumerate((b"pinned", b"kept", b"neither"))}
     cache.pin(Pin(1, {"window": [b"pinned"]}))
     cache.release(1)
     cache.keep({"window": [b"kept", b"absent"]})
     cache.discard({"window": [b"pinned", b"kept", b"neither", b"absent"]})
-    assert list(pool.cached) == [(0, b"pinned"), (0, b"kept")] and not +pool.references
+    assert list(pool.cached) == [b"pinned\0", b"kept\0"] and not +pool.references
 
 
 def test_a_jobs_latest_window_is_evicted_last_until_it_loses_a_block_or_the_job_is_released() -> None:
     pool = Pool(size=100)
     cache = PageCache(pool, {"window": (0,)})
-    pool.cached = {(0, bytes([block])): block for block in range(6)}
+    pool.cached = {bytes([block, 0]): block for block in range(6)}
     for job, blocks in ((1, (0, 1)), (1, (1, 2, 9)), (2, (3, 4))):
         cache.defer_eviction(job, {"window": [bytes([block]) for block in blocks]})
     assert cache.evicted_last == {1: 1, 2: 1, 3: 2, 4: 2} and not +pool.references  # Jobs by block. 9 is not cached.
-    cache.on_evicting(3)
+    cache.on_evicting(3, bytes([3, 0]))
     assert cache.evicted_last == {1: 1, 2: 1}
     cache.pin_blocks(1, [5])
     pool.unpin = Mock(wraps=pool.unpin)
     cache.release(1)
     pool.unpin.assert_called_once_with([1, 2, 5])  # The last block is evicted first.
     assert not cache.evicted_last and not +pool.references
+
+
+def test_a_page_is_reported_as_cached_only_while_all_its_blocks_are_filled() -> None:
+    pool = Pool(size=100)
+    cache = PageCache(pool, {"full": (0,), "window": (1, 2)})
+    pool.on_cached = cache.on_cached
+    keys = [bytes([page]) * KEY_BYTES for page in range(3)]
+    names = pool.names((0, 1, 2), keys)
+    for block, name in enumerate(names[:-1]):  # The last page lacks a block of its window.
+        pool.insert(name, block)
+    assert cache.take_changes() == ({}, {})
+
+    cache.on_filled(cache.take_unfilled())
+    assert cache.take_changes() == ({"full": keys, "window": keys[:2]}, {"window": keys[2:]})
+
+    cache.on_evicting(4, names[4])
+    pool.evict([4])
+    assert cache.take_changes() == ({}, {"window": [keys[1]]})
+
+
+def test_the_lookups_for_a_prompt_and_its_capture_do_not_grow_with_their_pages() -> None:
+    def count_pool_calls(pages: int) -> int:
+        pool = Pool(size=1_000)
+        counted = Mock(wraps=pool)
+        cache = PageCache(counted, {"full": (0,)})
+        pool.on_cached = cache.on_cached
+        keys = [page.to_bytes(KEY_BYTES) for page in range(pages)]
+        for block, name in enumerate(pool.names((0,), keys)):
+            pool.insert(name, block)
+        cache.on_filled(cache.take_unfilled())
+        assert cache.take_changes() == ({"full": keys}, {})
+        assert begin(cache, pool, Capture(0, {"full": keys}, offsets={})) == [Copy]
+        cache.finish_copy()
+        return len(counted.mock_calls)
+
+    assert count_pool_calls(500) == count_pool_calls(5)

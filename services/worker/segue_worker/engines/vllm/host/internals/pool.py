@@ -12,10 +12,10 @@ Use the pool under the scheduler's lock. `observe` and `evict_last` patch it, on
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id, make_block_hash_with_group_id
+from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
 from segue.token_ids import TokenIds
 from segue_worker.engines.vllm.host.internals.names import patch, require
@@ -29,19 +29,20 @@ class VllmBlockPool:
 
     def __init__(self, cache_manager: Any, page_size: int, model: ModelDescription) -> None:
         self._pool = cache_manager.block_pool
-        require(
-            self._pool, "hash_block_size", "get_cached_block", "get_new_blocks", "touch", "free_blocks", "evict_blocks"
-        )
+        require(self._pool, "hash_block_size", "get_new_blocks", "touch", "free_blocks", "evict_blocks")
         require(self._pool.cached_block_hash_to_block, "get_one_block")
         self._page_size = page_size
         self._block_sizes: Sequence[int] = cache_manager.coordinator.group_block_sizes
-        # By cache group, the offsets of a page's stored blocks. With a sliding window that is shorter than a page, only
-        # the last blocks of a page are stored.
-        self._stored_offsets: dict[int, list[bytes]] = {}
+        # By cache group, what follows a page's key in the names of its stored blocks. With a sliding window that is
+        # shorter than a page, only the last blocks of a page are stored.
+        self._name_ends: dict[int, list[bytes]] = {}
         for group in model.layout.groups:
             for index in model.cache_groups[group.name]:
                 stored = stored_blocks(group.window, self._page_size, self._block_sizes[index])
-                self._stored_offsets[index] = self._offsets(self._block_sizes[index])[-stored:]
+                offsets = self._offsets(self._block_sizes[index])[-stored:]
+                self._name_ends[index] = [make_block_hash_with_group_id(offset, index) for offset in offsets]
+        self._group_suffixes = {index: make_block_hash_with_group_id(b"", index) for index in self._name_ends}
+        self._hash_offsets = self._offsets(self._pool.hash_block_size)
         self.size = len(self._pool.blocks)
 
     @property
@@ -62,6 +63,7 @@ class VllmBlockPool:
         """
         tokens_per_hash = self._pool.hash_block_size
         input_ids = TokenIds(tokens)
+        input_length = len(input_ids)
 
         def new_hashes(request: Any) -> list[bytes]:
             """Return the hashes for the pages that a request has completed. vLLM calls this after every token."""
@@ -70,10 +72,12 @@ class VllmBlockPool:
             if request.num_tokens - start < self._page_size:
                 return []
             parent = known[-1][:KEY_BYTES] if known else root
-            unhashed = input_ids[start:] + request.all_token_ids[max(start, len(input_ids)) :]
-            return self._hashes(page_keys(parent, unhashed, self._page_size), tokens_per_hash)
+            unhashed = request.all_token_ids[max(start, input_length) :]
+            if start < input_length:
+                unhashed = input_ids[start:] + unhashed
+            return self._hashes(page_keys(parent, unhashed, self._page_size))
 
-        request.block_hashes[:] = self._hashes(first_keys, tokens_per_hash)
+        request.block_hashes[:] = self._hashes(first_keys)
         patch(request, "_block_hasher", new_hashes)
         request.update_block_hashes()
 
@@ -83,8 +87,10 @@ class VllmBlockPool:
         step = self._page_size // self._pool.hash_block_size  # Hashes per page, which all begin with the page's key.
         return {group: [hashes[index * step][:KEY_BYTES] for index in indices] for group, indices in pages.items()}
 
-    def observe(self, on_cached: Callable[[int], None], on_evicting: Callable[[int], None]) -> None:
-        """Report each block after it has entered the prefix cache, and just before it leaves.
+    def observe(
+        self, on_cached: Callable[[int, bytes], None], on_evicting: Callable[[int, bytes | None], None]
+    ) -> None:
+        """Report each block and its name after it has entered the prefix cache, and just before it leaves.
 
         vLLM's KV events cannot do this. They name no block, arrive only after the next step, and copy every token.
         """
@@ -93,22 +99,24 @@ class VllmBlockPool:
 
         def observed_insert(name: bytes, block: Any, num_tokens: int | None) -> None:
             insert(name, block, num_tokens)
-            on_cached(block.block_id)
+            on_cached(block.block_id, block.block_hash)
 
         def observed_remove(block: Any) -> Any:
-            on_evicting(block.block_id)
+            on_evicting(block.block_id, block.block_hash)
             return remove(block)
 
         self._pool._insert_block_hash = observed_insert
         self._pool._remove_cached_block_hashes = observed_remove
 
-    def evict_last(self, protected: Container[int]) -> None:
+    def evict_last(self, protected: Collection[int]) -> None:
         """Make vLLM reuse a free block that is in `protected` only if it has no other. The container may change."""
         queue = self._pool.free_block_queue
         require(queue, "popleft_n", "append_n", "num_free_blocks")
-        pop = queue.popleft_n
+        pop: Callable[[int], list[Any]] = queue.popleft_n
 
         def pop_others_first(count: int) -> list[Any]:
+            if not protected:
+                return pop(count)
             taken: list[Any] = []
             skipped: list[Any] = []
             while (missing := count - len(taken)) and queue.num_free_blocks:
@@ -123,33 +131,26 @@ class VllmBlockPool:
 
         queue.popleft_n = pop_others_first
 
-    def names(self, cache_group: int, key: bytes) -> list[tuple[int, bytes]]:
-        return [(cache_group, key + offset) for offset in self._stored_offsets[cache_group]]
+    def names(self, cache_groups: Sequence[int], keys: Sequence[bytes]) -> list[bytes]:
+        ends = [end for index in cache_groups for end in self._name_ends[index]]
+        return [key + end for key in keys for end in ends]
 
-    def find(self, name: tuple[int, bytes]) -> int | None:
-        cache_group, digest = name
-        found = self._pool.get_cached_block(digest, [cache_group])
-        return found[0].block_id if found else None
+    def in_groups(self, cache_groups: Sequence[int], names: Iterable[bytes]) -> list[bytes]:
+        suffixes = tuple(map(self._group_suffixes.__getitem__, cache_groups))
+        return [name for name in names if name.endswith(suffixes)]
 
-    def find_pages(self, cache_groups: Sequence[int], keys: Sequence[bytes]) -> list[int | None]:
-        # vLLM appends the cache group to a hash, so all pages share the ends of their blocks' names.
-        ends = [
-            make_block_hash_with_group_id(end, index) for index in cache_groups for end in self._stored_offsets[index]
-        ]
-        found = map(self._pool.cached_block_hash_to_block.get_one_block, [key + end for key in keys for end in ends])
-        return [block and block.block_id for block in found]  # A block that is not cached stays None.
+    def find(self, names: Iterable[bytes]) -> list[int | None]:
+        get_block = self._pool.cached_block_hash_to_block.get_one_block
+        return [block and block.block_id for block in map(get_block, names)]  # A block that is not cached stays None.
 
-    def name_of(self, block: int) -> tuple[int, bytes] | None:
-        packed = self._pool.blocks[block].block_hash
-        return None if packed is None else (get_group_id(packed), get_block_hash(packed))
+    def names_of(self, blocks: Iterable[int]) -> list[bytes | None]:
+        return [block.block_hash for block in map(self._pool.blocks.__getitem__, blocks)]
 
     def allocate(self, count: int) -> list[int]:
         return [block.block_id for block in self._pool.get_new_blocks(count)]
 
-    def insert(self, name: tuple[int, bytes], block: int) -> None:
-        cache_group, digest = name
-        packed = make_block_hash_with_group_id(digest, cache_group)
-        self._pool._insert_block_hash(packed, self._pool.blocks[block], num_tokens=None)
+    def insert(self, name: bytes, block: int) -> None:
+        self._pool._insert_block_hash(name, self._pool.blocks[block], num_tokens=None)
 
     def pin(self, blocks: Sequence[int]) -> None:
         self._pool.touch(list(map(self._pool.blocks.__getitem__, blocks)))
@@ -167,9 +168,8 @@ class VllmBlockPool:
     def evict_unused(self, blocks: Iterable[int]) -> None:
         self._pool.evict_blocks({block for block in blocks if not self._pool.blocks[block].ref_cnt})
 
-    def _hashes(self, keys: Sequence[bytes], block_size: int) -> list[bytes]:
-        offsets = self._offsets(block_size)
-        return [key + offset for key in keys for offset in offsets]
+    def _hashes(self, keys: Sequence[bytes]) -> list[bytes]:
+        return [key + offset for key in keys for offset in self._hash_offsets]
 
     def _offsets(self, block_size: int) -> list[bytes]:
         """Return the encoded offset of each block's last token in a page: 15, 31, 47 and 63 in the module's example."""
