@@ -146,7 +146,7 @@ def _gate_vllm() -> None:
 
         def send_gated(command: protocol.Command) -> None:
             if isinstance(command, protocol.Submit | protocol.Grow):
-                request = engine._jobs_by_id[command.job].request
+                request = engine._jobs[command.job].request
                 allowed = max(1, _held_at() - (len(request.tokens) - request.output_start))
                 command = replace(command, output_tokens=min(command.output_tokens, allowed))
             send(command)
@@ -154,7 +154,7 @@ def _gate_vllm() -> None:
         def follow_gate(previous: int | None) -> None:
             limit = _held_at()
             if limit != previous:
-                for job in engine._jobs_by_id.values():
+                for job in engine._jobs:
                     if job.stage in (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING):
                         send_gated(protocol.Grow(job.id, job.output_tokens))
             asyncio.get_running_loop().call_later(_POLL_INTERVAL_S, follow_gate, limit)

@@ -354,7 +354,7 @@ class Segue:
         return bool(self._waiting or not self.worker.interpreter.idle) and all(
             job.stage is JobStage.RESERVED
             or (job.stage is JobStage.DECODING and job.output_tokens <= job.generated < job.request.max_new_tokens)
-            for job in self.engine._jobs_by_id.values()
+            for job in self.engine._jobs
         )
 
     async def _round_trip(self) -> None:

@@ -68,11 +68,11 @@ from segue_worker.engines.vllm.connection import EngineFailedError, HostConnecti
 from segue_worker.engines.vllm.copies import Copier
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.retention import answer_interval
-from segue_worker.engines.vllm.job import Job, JobStage
+from segue_worker.engines.vllm.job import WAITING_STAGES, Job, JobStage, JobTable
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.prefixes import PrefixTree
 from segue_worker.engines.vllm.process import HostProcess
-from segue_worker.engines.vllm.timing import predict_queue_ms, record_step
+from segue_worker.engines.vllm.timing import QueuePredictor, record_step
 from segue_worker.engines.warm_up import WARMUP_NEW_TOKENS, is_test_prompt, measure_steps
 from segue_worker.paging.admission import chain_matches
 from segue_worker.read_cost import CostMeter
@@ -105,6 +105,8 @@ class VllmEngine(Engine):
         )
         self._test_prompt_tokens = 0  # The part of its `prefilled_tokens` that test prompts have caused.
         self._info = info
+        self._chunking = info.layout.chunking
+        self._window_interval = answer_interval(info.layout)  # Tokens between the windows that an answer stores.
         self._images = images
         self._event_loop = asyncio.get_running_loop()
         self._host = HostConnection(process, self._on_update, self._on_failure)
@@ -119,9 +121,10 @@ class VllmEngine(Engine):
         self._key_secret = secrets.token_bytes(protocol.KEY_BYTES)
         self._secrets_after_purge: dict[str, bytes] = {}  # By owner.
         self._job_ids = itertools.count(1)
-        # A job is in the first map until the worker releases it, and in the second until the host does.
+        # A job is in this map until the worker releases it, and in the table until the host does.
         self._jobs_by_assignment: dict[AssignmentId, Job] = {}
-        self._jobs_by_id: dict[int, Job] = {}
+        self._jobs = JobTable()
+        self._queue = QueuePredictor(self._costs, self._jobs, info.lanes)
 
     # --- Lifecycle ---
 
@@ -199,8 +202,9 @@ class VllmEngine(Engine):
 
     def _end_all_jobs(self, error: str = "") -> None:
         """End the submitted jobs of a host that is gone, as cancelled unless there is an `error`."""
+        self._queue.invalidate()
         events: list[EngineEvent] = []
-        for job in list(self._jobs_by_id.values()):
+        for job in list(self._jobs):
             if job.stage in (*_DEFERRED_STAGES, *_STAGES_IN_VLLM):
                 job.result = JobEnded(job.assignment, error=error, cancelled=not error)
             if job.stage not in (JobStage.RESERVED, JobStage.RESTORING):
@@ -228,8 +232,7 @@ class VllmEngine(Engine):
         # Prefill will start after the cached prefix, or after a longer one that another job is about to compute.
         cached = self._current_cache_hit(job)
         job.computed = cached
-        inflight_prefixes = (job.tokens_shared_with(other) for other in self._jobs_by_id.values() if other.active)
-        job.start = max([cached, *inflight_prefixes])
+        job.start = max([cached, *map(job.tokens_shared_with, self._jobs_before_decode())])
         # The router has chosen this worker for a prefix of `min_cached_tokens`, of which only whole pages can be used.
         required_start = min(job.page_start(min_cached_tokens), job.reusable_tokens)
         if job.start < required_start:
@@ -239,13 +242,13 @@ class VllmEngine(Engine):
 
         self._ledger.reserve(job.id, len(request.tokens) + job.output_tokens, job.keys_between(0, cached))
         self._jobs_by_assignment[assignment] = job
-        self._jobs_by_id[job.id] = job
+        self._jobs.add(job)
         if cached:
             self._pin_prefix(job)
 
         chunks = _chunks_to_restore(job, chain)
         if chunks:
-            job.stage = JobStage.RESTORING
+            self._jobs.advance(job, JobStage.RESTORING)
             job.start = job.page_start(chunks[-1].chunk.end)
         return Reservation(cached, chunks, job.chunk_hashes)
 
@@ -262,7 +265,7 @@ class VllmEngine(Engine):
         if self._should_await_restore(job):
             # Storage may be slow, so wait only as long as computing the prefix would take.
             timeout_s = (self.queue_ms() + self._costs.prefill_ms(job.computed, job.start)) / 1e3
-            job.stage = JobStage.AWAITING_RESTORE
+            self._jobs.advance(job, JobStage.AWAITING_RESTORE)
             job.restore_wait_timer = self._event_loop.call_later(timeout_s, self._pass_to_host, job)
         else:
             self._pass_to_host(job)
@@ -293,9 +296,8 @@ class VllmEngine(Engine):
     def _create_job(
         self, assignment: AssignmentId, request: GenerationRequest, output_tokens: int, shared_tokens: int
     ) -> Job:
-        layout = self._info.layout
-        root_hash = root(self._info.model.fingerprint, request.prefix_salt, layout.chunking)
-        hashes = chunk_hashes(root_hash, request.tokens, layout.chunking)
+        root_hash = root(self._info.model.fingerprint, request.prefix_salt, self._chunking)
+        hashes = chunk_hashes(root_hash, request.tokens, self._chunking)
         secret = self._secrets_after_purge.get(tenancy.owner(request.tenant_salt), self._key_secret)
         return Job(
             id=next(self._job_ids),
@@ -304,9 +306,9 @@ class VllmEngine(Engine):
             root_hash=root_hash,
             root_key=hmac.digest(secret, root_hash.encode(), "sha256"),
             page_size=self._info.page_size,
-            chunking=layout.chunking,
+            chunking=self._chunking,
             shared_tokens=shared_tokens,
-            window_interval=answer_interval(layout),  # Tokens between the windows that its answer stores.
+            window_interval=self._window_interval,
             chunk_hashes=hashes,
             keys=self._prefixes.known_keys(hashes),  # `Job` computes the remaining page keys.
             output_tokens=output_tokens,
@@ -324,14 +326,12 @@ class VllmEngine(Engine):
 
     def _should_await_restore(self, job: Job) -> bool:
         """Return whether another job is restoring more of this one's prefix. vLLM itself shares running prefills."""
-        restoring = (
-            other for other in self._jobs_by_id.values() if other.stage is JobStage.RESTORING and other is not job
-        )
+        restoring = (other for other in self._jobs.at(JobStage.RESTORING) if other is not job)
         return any(job.tokens_shared_with(other) > job.computed for other in restoring)
 
     def _start_jobs_awaiting_restore(self) -> None:
-        for job in list(self._jobs_by_id.values()):
-            if job.stage is JobStage.AWAITING_RESTORE and not self._should_await_restore(job):
+        for job in self._jobs.oldest_first(JobStage.AWAITING_RESTORE):
+            if not self._should_await_restore(job):
                 self._pass_to_host(job)
 
     def _pass_to_host(self, job: Job) -> None:
@@ -347,13 +347,13 @@ class VllmEngine(Engine):
             # An image inside the pinned prefix need not be fetched, and a repeated image is fetched once.
             digests = list(dict.fromkeys(span.image.digest for span in spans if span.end > job.computed))
         if self._images and digests:
-            job.advance(JobStage.FETCHING)
+            self._jobs.advance(job, JobStage.FETCHING)
             job.image_task = spawn(self._submit_with_images(job, self._images, digests), name="a job's images")
         else:
             self._send_submit(job)
 
     def _send_submit(self, job: Job) -> None:
-        job.advance(JobStage.QUEUED)
+        self._jobs.advance(job, JobStage.QUEUED)
         job.known_to_host = True
         self._host.send(job.submit_command(self._costs.step_tokens))
 
@@ -377,7 +377,7 @@ class VllmEngine(Engine):
             async with images.fetch(job.request.tenant_salt, digests, partial(self._send_image, job)):
                 self._send_submit(job)
                 # The host holds the files until the prefill is over, so they must count against the fetcher's memory
-                # limit until then. This future never completes: `Job.advance` cancels the task after the prefill.
+                # limit until then. This future never completes: `JobTable.advance` cancels the task after the prefill.
                 await self._event_loop.create_future()
         except FETCH_ERRORS as error:
             result = report_failed_fetch(job.assignment, error)
@@ -396,7 +396,7 @@ class VllmEngine(Engine):
 
         Only then is `result` emitted, so that the client's next request fits.
         """
-        job.advance(JobStage.RELEASING)
+        self._jobs.advance(job, JobStage.RELEASING)
         job.result = result
         if job.known_to_host and not self._host.closed:
             self._host.send(protocol.Release(job.id))
@@ -412,9 +412,10 @@ class VllmEngine(Engine):
         if update.preemptions > self.last_update.preemptions:
             log.error("vLLM preempted a request despite its reservation; please report this", total=update.preemptions)
         self.last_update = update
+        self._queue.invalidate()
         # The pages that are new in the prefix cache. `_on_prefilled` removes each one that it credits to a job.
         uncredited_keys = self._prefixes.apply(update.cached, update.evicted)
-        record_step(self._costs, self._steps, update.events, self._jobs_by_id)
+        record_step(self._costs, self._steps, update.events, self._jobs)
         events = [translated for event in update.events for translated in self._on_event(event, uncredited_keys)]
         if events:
             self._sink(events)
@@ -424,11 +425,11 @@ class VllmEngine(Engine):
             case protocol.Sampled():
                 yield from self._on_sampled(event)
             case protocol.Prefilled():
-                yield from self._on_prefilled(self._jobs_by_id[event.job], event.end, uncredited_keys)
+                yield from self._on_prefilled(self._jobs[event.job], event.end, uncredited_keys)
             case protocol.Started():
-                yield self._on_started(self._jobs_by_id[event.job], event.cached_tokens, event.shared_tokens)
+                yield self._on_started(self._jobs[event.job], event.cached_tokens, event.shared_tokens)
             case protocol.Ended():
-                job = self._jobs_by_id[event.job]
+                job = self._jobs[event.job]
                 if not event.error and not event.cancelled:
                     # With async scheduling, the host may report a job's last page one step after its last token.
                     yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
@@ -437,12 +438,12 @@ class VllmEngine(Engine):
                 )
                 self._begin_release(job, result)
             case protocol.Released():
-                yield from self._finish_release(self._jobs_by_id[event.job])
+                yield from self._finish_release(self._jobs[event.job])
             case protocol.Stepped():
                 self._step_started_s = time.monotonic()
 
     def _on_started(self, job: Job, cached_tokens: int, shared_tokens: int) -> JobStarted:
-        job.advance(JobStage.PREFILLING)
+        self._jobs.advance(job, JobStage.PREFILLING)
         job.start = cached_tokens
         job.computed = cached_tokens
         job.shared_tokens = max(shared_tokens, cached_tokens)
@@ -467,41 +468,45 @@ class VllmEngine(Engine):
         if end < len(job.tokens):
             yield PrefillProgress(job.assignment, end)
         else:
-            job.advance(JobStage.DECODING)
-            first_token_ms = self._costs.decode_ms(self._count_jobs(JobStage.DECODING))
+            self._jobs.advance(job, JobStage.DECODING)
+            first_token_ms = self._costs.decode_ms(len(self._jobs.at(JobStage.DECODING)))
             # A step can prefill several prompts. `record_step` has counted in `tokens_ahead` the tokens of other
             # prompts that came first in this job's steps, and their time counts as queueing.
             queued_ms = self._costs.prefill_ms(end - job.tokens_ahead, end)
             yield PrefillFinished(job.assignment, end - job.start, first_token_ms, queued_ms)
         yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
 
-    def _on_sampled(self, sampled: protocol.Sampled) -> Iterator[EngineEvent]:
+    def _on_sampled(self, sampled: protocol.Sampled) -> list[EngineEvent]:
+        events: list[EngineEvent] = []
         may_evict_windows = self._ledger.may_evict_windows
         for job_id, tokens in sampled.tokens.items():
-            job = self._jobs_by_id[job_id]
+            job = self._jobs[job_id]
             job.append(tokens)
             job.computed = len(job.tokens) - 1  # The next step computes the KV cache of the last token.
+            events.append(TokensGenerated(job.assignment, tuple(tokens), *sampled.scores.get(job_id, ())))
+
             # vLLM can free a block of a window or of recurrent state only when the job moves to another page. With
             # pages of 16 and one new token, that is when `computed` becomes 17, 33, 49 and so on.
-            computed_in_page = job.computed % job.page_size
-            has_entered_page = 0 < computed_in_page <= len(tokens)
-            if has_entered_page:
+            computed_pages, computed_in_page = divmod(job.computed, job.page_size)
+            if 0 < computed_in_page <= len(tokens):
                 self._ledger.advance(job_id, job.computed, prefilling=False)
-            yield TokensGenerated(job.assignment, tuple(tokens), *sampled.scores.get(job_id, ()))
+            if computed_pages > job.indexed_pages:
+                events += (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
+            if may_evict_windows:
+                events += self._store_window_early(job)
+        return events
 
-            chunks = self._prefixes.extend(job)
-            # The window at the last chunk is normally stored when the job ends. If blocks are scarce, vLLM may have
-            # evicted it by then, so store it now. `early_window_chunks` ensures that this happens once for each chunk.
-            indexed_chunks = job.indexed_pages * job.page_size // job.chunking.chunk_tokens
-            if may_evict_windows and job.early_window_chunks < indexed_chunks:
-                job.early_window_chunks = indexed_chunks
-                chunks += self._prefixes.announce_end(job)
-            yield from (RangeCompleted(job.assignment, chunk) for chunk in chunks)
+    def _store_window_early(self, job: Job) -> list[RangeCompleted]:
+        """Store the window at a job's last chunk once, now, because vLLM may evict it before the job ends."""
+        indexed_chunks = job.indexed_pages * job.page_size // job.chunking.chunk_tokens
+        if job.early_window_chunks >= indexed_chunks:
+            return []
+        job.early_window_chunks = indexed_chunks
+        return [RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.announce_end(job)]
 
     def _finish_release(self, job: Job) -> list[EngineEvent]:
         """End the reservation of a job that has no blocks in vLLM any more, and return its last event if it has one."""
-        job.advance(JobStage.ENDED)
-        del self._jobs_by_id[job.id]
+        self._jobs.advance(job, JobStage.ENDED)
         self._ledger.release(job.id)
         return [job.result] if job.result else []
 
@@ -558,7 +563,7 @@ class VllmEngine(Engine):
         if restored_end > job.computed and not any(self._missing_pages(job, end).values()):
             job.computed = restored_end
             self._prefixes.extend(job, restored=True)
-        job.stage = JobStage.RESERVED
+        self._jobs.advance(job, JobStage.RESERVED)
         job.start = job.computed
         self._start_jobs_awaiting_restore()
         return job.computed
@@ -600,20 +605,19 @@ class VllmEngine(Engine):
 
     def queue_ms(self) -> float:
         step_elapsed_ms = (time.monotonic() - self._step_started_s) * 1e3
-        return predict_queue_ms(self._costs, self._jobs_by_id.values(), self._info.lanes, step_elapsed_ms)
+        return self._queue.predict_ms(step_elapsed_ms)
 
     def stats(self) -> EngineStats:
         # All layer groups draw on one pool of blocks, so each reports the same numbers.
         pool = self._ledger.pages(cached_pages=len(self._prefixes))
-        awaiting_growth = {job.assignment for job in self._jobs_by_id.values() if job.generated >= job.output_tokens}
         return EngineStats(
             pages={group.name: pool for group in self._info.layout.groups},
             # vLLM does not say why it evicted a block, and it does not know which blocks still await a checkpoint.
             evicted_pages={"unknown": self._prefixes.evicted_pages},
-            coalesced_jobs=self._count_jobs(JobStage.AWAITING_RESTORE),
-            fetching_jobs=self._count_jobs(JobStage.FETCHING),
+            coalesced_jobs=len(self._jobs.at(JobStage.AWAITING_RESTORE)),
+            fetching_jobs=len(self._jobs.at(JobStage.FETCHING)),
             fetched_images=self._images.fetched if self._images else 0,
-            delayed_jobs=awaiting_growth,
+            delayed_jobs=_JobsAwaitingGrowth(self._jobs_by_assignment),
             preemptions=self.last_update.preemptions,
             prefilled_tokens=self.last_update.prefilled_tokens - self._test_prompt_tokens,
             draft_tokens=self.last_update.draft_tokens,
@@ -637,9 +641,9 @@ class VllmEngine(Engine):
 
     def inflight_prefixes(self) -> Sequence[Resident]:
         prefixes: dict[str, Resident] = {}
-        size = self._info.layout.chunking.chunk_tokens
+        size = self._chunking.chunk_tokens
         # The job that has come furthest determines when a prefix arrives.
-        jobs = (job for job in self._jobs_by_id.values() if job.active and not job.purged)
+        jobs = (job for job in self._jobs_before_decode() if not job.purged)
         for job in sorted(jobs, key=lambda job: -job.computed):
             for index in range(job.computed // size, len(job.chunk_hashes)):
                 digest = job.chunk_hashes[index]
@@ -649,8 +653,20 @@ class VllmEngine(Engine):
                     prefixes[digest] = Resident(digest, end, Tier.INFLIGHT, self._info.model.fingerprint, arrival_ms)
         return list(prefixes.values())
 
-    def _count_jobs(self, stage: JobStage) -> int:
-        return sum(job.stage is stage for job in self._jobs_by_id.values())
+    def _jobs_before_decode(self) -> list[Job]:
+        """Return the jobs that have some of their input left to compute or restore."""
+        return self._jobs.oldest_first(*WAITING_STAGES, JobStage.PREFILLING)
+
+
+class _JobsAwaitingGrowth:
+    """The assignments that have generated all their reserved tokens. Unlike a set, this costs nothing until asked."""
+
+    def __init__(self, jobs: Mapping[AssignmentId, Job]) -> None:
+        self._jobs = jobs
+
+    def __contains__(self, assignment: object) -> bool:
+        job = self._jobs.get(assignment) if isinstance(assignment, AssignmentId) else None
+        return job is not None and job.generated >= job.output_tokens
 
 
 def _chunks_to_restore(job: Job, chain: Sequence[ChunkEntry]) -> tuple[ChunkEntry, ...]:

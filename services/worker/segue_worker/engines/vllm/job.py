@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from operator import attrgetter
 from typing import NamedTuple
 
 from segue.continuation.chain import common_chunks
@@ -32,6 +33,16 @@ class JobStage(Enum):
     ENDED = auto()
 
 
+WAITING_STAGES = (
+    JobStage.RESERVED,
+    JobStage.RESTORING,
+    JobStage.AWAITING_RESTORE,
+    JobStage.FETCHING,
+    JobStage.QUEUED,
+)
+"""The stages of a job that has no lane yet."""
+
+
 class WindowPositions(NamedTuple):
     """The two ends of chunks from which a later request is likely to continue a job's input.
 
@@ -52,6 +63,7 @@ class Job:
         id: Its name in the messages to and from the host.
         root_hash: The parent of its first chunk hash.
         root_key: The parent of its first page key. A page key names a page in vLLM's prefix cache.
+        owner: Its tenant's owner id.
         page_size: Tokens per page.
         chunking: The lengths of the model's chunks and tails.
         shared_tokens: The prefix of the input that earlier requests have computed too, on any worker.
@@ -59,6 +71,7 @@ class Job:
         chunk_hashes: The hash of each full chunk of the input.
         keys: The key of each full page of `tokens`. The caller may pass the first keys, which saves hashing.
         tokens: The input and the output so far.
+        stage: Only `JobTable.advance` changes it.
         output_tokens: The new tokens that are reserved.
         computed: Tokens whose KV cache is on the device.
         start: Where prefill began, or is expected to begin after a restore or after an earlier job's prefill.
@@ -86,6 +99,7 @@ class Job:
     chunk_hashes: Sequence[str] = field(default=(), repr=False)
     keys: list[bytes] = field(default_factory=list, repr=False)
     tokens: array[int] = field(init=False, repr=False)
+    owner: str = field(init=False)
 
     stage: JobStage = JobStage.RESERVED
     output_tokens: int = 0
@@ -103,12 +117,9 @@ class Job:
     result: JobEnded | None = None
 
     def __post_init__(self) -> None:
+        self.owner = owner(self.request.tenant_salt)
         self.tokens = array("I", self.request.tokens.data)
         self.append(())  # This computes the input's missing page keys.
-
-    @property
-    def owner(self) -> str:
-        return owner(self.request.tenant_salt)
 
     @property
     def generated(self) -> int:
@@ -123,14 +134,6 @@ class Job:
     @property
     def active(self) -> bool:
         return self.stage not in (JobStage.RELEASING, JobStage.ENDED)
-
-    def advance(self, stage: JobStage) -> None:
-        """Enter a stage, and cancel the timer and the task that it no longer needs."""
-        self.stage = stage
-        if self.restore_wait_timer:
-            self.restore_wait_timer.cancel()
-        if self.image_task and stage.value > JobStage.PREFILLING.value:
-            self.image_task.cancel()
 
     def append(self, tokens: Sequence[int]) -> None:
         """Add output tokens, and compute the key of each full page that has none yet."""
@@ -200,3 +203,43 @@ class Job:
             overtakes=request.overtakes(len(request.tokens) - self.computed, step_tokens),
             owner=self.owner,
         )
+
+
+class JobTable:
+    """The jobs that have a reservation, by id and by stage, so that a new request need not visit the decoding ones."""
+
+    def __init__(self) -> None:
+        self._by_id: dict[int, Job] = {}
+        self._by_stage: dict[JobStage, dict[int, Job]] = {stage: {} for stage in JobStage}
+
+    def __getitem__(self, job_id: int) -> Job:
+        return self._by_id[job_id]
+
+    def __iter__(self) -> Iterator[Job]:
+        return iter(self._by_id.values())
+
+    def at(self, stage: JobStage) -> Collection[Job]:
+        """Return a view of the jobs in one stage."""
+        return self._by_stage[stage].values()
+
+    def oldest_first(self, *stages: JobStage) -> list[Job]:
+        """Return the jobs in these stages, in the order of their admission."""
+        return sorted((job for stage in stages for job in self.at(stage)), key=attrgetter("id"))
+
+    def add(self, job: Job) -> None:
+        self._by_id[job.id] = job
+        self._by_stage[job.stage][job.id] = job
+
+    def advance(self, job: Job, stage: JobStage) -> None:
+        """Move a job to a stage, and cancel the timer and the task that it no longer needs. ENDED removes it."""
+        del self._by_stage[job.stage][job.id]
+        job.stage = stage
+        if stage is JobStage.ENDED:
+            del self._by_id[job.id]
+        else:
+            self._by_stage[stage][job.id] = job
+
+        if job.restore_wait_timer:
+            job.restore_wait_timer.cancel()
+        if job.image_task and stage.value > JobStage.PREFILLING.value:
+            job.image_task.cancel()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import cProfile
+from dataclasses import replace
 from unittest.mock import patch
 
 import numpy as np
@@ -15,7 +17,14 @@ from segue_worker.engines.base import AdmissionError, JobEnded, PrefillFinished
 from segue_worker.engines.step_log import TimedStep
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, Run, StoredObjects, prompt
-from tests.services.worker.engines.vllm.scripted_host import PAGE, STEP_TOKENS, ScriptedHost, sampled, scripted
+from tests.services.worker.engines.vllm.scripted_host import (
+    PAGE,
+    STEP_TOKENS,
+    ScriptedHost,
+    make_ready,
+    sampled,
+    scripted,
+)
 from tests.services.worker.harness import assert_no_pages_in_use, stored_chain
 from tests.support.polling import until
 
@@ -115,7 +124,7 @@ async def test_growth_reaches_the_host_only_after_the_job_and_only_if_it_fits() 
         engine.grow(run.assignment, 3)
         assert (
             await host.take(protocol.Grow) == protocol.Grow(submit.job, output_tokens=3)
-            and not engine.stats().delayed_jobs
+            and run.assignment not in engine.stats().delayed_jobs
         )
         await host.report(protocol.Ended(submit.job, FinishReason.STOP))
         engine.grow(run.assignment, 100 * PAGE)
@@ -216,6 +225,46 @@ async def test_queue_time_uses_measured_steps_and_counts_a_shared_prefill_once()
         for batch_size in range(1, 1_025, 7):
             await host.report(protocol.Stepped(ms=1, prefill_tokens=0, decoding_jobs=batch_size))
         assert len(driver.engine.decode_costs()) <= 36  # Each size up to 8, and four for each of seven doublings.
+
+
+async def test_queue_time_includes_the_steps_until_a_lane_is_free() -> None:
+    async with scripted() as (driver, host):  # It has four lanes.
+        jobs = []
+        for answer_tokens in (31, 11, 41, 21):
+            driver.submit(driver.reserve(prompt(8), answer_tokens))
+            jobs.append((await host.take(protocol.Submit)).job)
+            started = protocol.Started(jobs[-1], cached_tokens=0)
+            await host.report(started, protocol.Prefilled(jobs[-1], end=8, num_tokens=8), sampled(jobs[-1], 7))
+        await host.report(protocol.Stepped(ms=1e6, prefill_tokens=0, decoding_jobs=4))
+
+        def further_steps() -> int:
+            return round(driver.engine.queue_ms() / 1e6) - 1  # One step is under way.
+
+        assert further_steps() == 10
+        await host.report(sampled(jobs[1], 7, 7, 7))
+        assert further_steps() == 7
+        driver.reserve(prompt(8), 5)
+        assert further_steps() == 7 + 5
+        driver.reserve(prompt(8), 100)
+        assert further_steps() == 20
+
+
+@pytest.mark.parametrize("free_lanes", [0, 10])
+async def test_an_offer_costs_the_same_beside_any_number_of_decoding_jobs(free_lanes: int) -> None:
+    async def count_calls(decoding: int) -> int:
+        async with scripted(replace(make_ready(blocks=1_000), max_num_seqs=decoding + free_lanes)) as (driver, host):
+            for seed in range(decoding):
+                await prefill(driver, host, prompt(8, seed=seed))
+            driver.engine.queue_ms()  # The first call after a step may visit them.
+            tokens = prompt(300)
+            with cProfile.Profile() as profile:
+                driver.submit(driver.reserve(tokens))
+                driver.engine.queue_ms()
+                driver.engine.stats()
+            return sum(entry.callcount for entry in profile.getstats())
+
+    few = await count_calls(2)
+    assert await count_calls(30) <= few
 
 
 async def test_each_of_the_hosts_steps_is_taken_once() -> None:
