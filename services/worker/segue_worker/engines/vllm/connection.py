@@ -152,11 +152,15 @@ class HostConnection:
 
     async def _write(self) -> None:
         while True:
+            # One write for all waiting commands wakes the host only once.
+            commands = [await self._outbox.get()]
+            commands += [self._outbox.get_nowait() for _ in range(self._outbox.qsize())]
             try:
-                await self._process.write(await self._outbox.get())
+                await self._process.write(b"".join(commands))
             except ConnectionError:
                 return  # `_read` reports that the host has gone.
-            self._outbox.task_done()
+            for _ in commands:
+                self._outbox.task_done()
 
     async def _ping(self) -> None:
         while True:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import math
 import mmap
 from contextlib import asynccontextmanager
@@ -81,6 +82,7 @@ class ScriptedHost:
     def __init__(self, ready: protocol.Ready) -> None:
         self.ready = ready
         self.commands: list[protocol.Command] = []
+        self.writes = 0
         self.answers_pings = True
         self.reading = asyncio.Event()  # While it is clear, writes block.
         self.reading.set()
@@ -110,9 +112,12 @@ class ScriptedHost:
 
     async def write(self, data: bytes) -> None:
         await self.reading.wait()
-        self.commands.append(protocol.decode(data[protocol.HEADER.size :]))
-        if self.commands[-1] == protocol.Ping() and self.answers_pings:
-            self._send_update((protocol.Pong(),), cached={}, evicted={})
+        self.writes += 1
+        stream = io.BytesIO(data)
+        while header := stream.read(protocol.HEADER.size):
+            self.commands.append(protocol.decode(stream.read(*protocol.HEADER.unpack(header))))
+            if self.commands[-1] == protocol.Ping() and self.answers_pings:
+                self._send_update((protocol.Pong(),), cached={}, evicted={})
 
     async def receive(self) -> protocol.Update:
         update = await self._updates.get()

@@ -267,6 +267,14 @@ async def test_an_offer_costs_the_same_beside_any_number_of_decoding_jobs(free_l
     assert await count_calls(30) <= few
 
 
+async def test_the_commands_of_one_turn_of_the_event_loop_share_a_write() -> None:
+    async with scripted() as (driver, host):
+        for seed in range(5):
+            driver.submit(driver.reserve(prompt(8, seed=seed)))
+        await until(lambda: len(host.commands) == 5)
+        assert ([submit.job for submit in host.commands], host.writes) == ([1, 2, 3, 4, 5], 1)
+
+
 async def test_each_of_the_hosts_steps_is_taken_once() -> None:
     async with scripted() as (driver, host):
         _, job = await prefill(driver, host, prompt(100), step_ms=30)

@@ -28,6 +28,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -48,7 +49,8 @@ from segue_worker.engines.vllm.host.retention import WindowRetention
 from segue_worker.engines.vllm.host.sampling import Translator
 from segue_worker.engines.vllm.host.startup import configure_images, load_engine
 
-_BLOCKED_RETRY_S = 0.002  # The delay between steps while every job waits for its grammar or for blocks.
+# While every job waits for its grammar or for blocks, the next step follows after a command or this delay, as in vLLM.
+_BLOCKED_RETRY_S = 0.001
 # With one rank, a copy must win the GIL from the steps thread many times. Python's default is 5 ms for each.
 _SWITCH_INTERVAL_S = 0.0005
 
@@ -129,6 +131,7 @@ class Server:
         # From the commands thread to the steps thread. The worker's admission bounds this queue.
         self._inbox: queue.SimpleQueue[_Job | protocol.Grow | protocol.Cancel | protocol.Ping] = queue.SimpleQueue()
         self._jobs: dict[int, _Job] = {}
+        self._jobs_with_images: dict[int, _Job] = {}
         self._prefilling: dict[int, _Job] = {}  # Started jobs whose input is not all scheduled yet.
         self._ending: list[_Job] = []  # Jobs that vLLM has finished, but that a step in flight may include.
         self._releasing: list[int] = []  # The ids of jobs whose `Release` is not answered yet.
@@ -165,18 +168,22 @@ class Server:
         while True:
             # Apply the commands that have arrived, and wait for more while no job can run.
             while not self._core.has_work() or not self._inbox.empty():
-                item = self._inbox.get()
-                with self._lock:
-                    self._apply_between_steps(item)
-                    self._send_update()
+                self._apply_next_command()
 
             if self._preprocessor:
                 with self._lock:
                     self._prepare_images(self._preprocessor)
 
             has_computed = self._core.step()
-            if not has_computed and self._core.has_work():
-                time.sleep(_BLOCKED_RETRY_S)
+            if not has_computed and self._core.scheduler.has_requests():
+                with suppress(queue.Empty):
+                    self._apply_next_command(_BLOCKED_RETRY_S)
+
+    def _apply_next_command(self, timeout_s: float | None = None) -> None:
+        item = self._inbox.get(timeout=timeout_s)
+        with self._lock:
+            self._apply_between_steps(item)
+            self._send_update()
 
     # --- The commands and copies threads ---
 
@@ -215,6 +222,8 @@ class Server:
         self._core.pool.use_page_keys(job.request, submit.root, submit.keys, submit.tokens)
         with self._lock:
             self._jobs[submit.job] = job
+            if job.request.images:
+                self._jobs_with_images[submit.job] = job
         self._inbox.put(job)
 
     def _apply_now(self, command: protocol.Pin | protocol.Release | protocol.Load | protocol.Capture) -> None:
@@ -268,10 +277,10 @@ class Server:
         """
         running: list[JobImages] = []
         waiting: list[JobImages] = []
-        for job_id, job in self._jobs.items():
+        for job_id, job in self._jobs_with_images.items():
             images = job.request.images
             # `remaining` counts the images whose tokens are not all computed yet.
-            if not images or not images.remaining or job.request.is_finished():
+            if not images.remaining or job.request.is_finished():
                 continue
             computed = job.request.num_computed_tokens
             if computed:
@@ -416,7 +425,7 @@ class Server:
             self._ending.remove(job)
             del self._jobs[job.submit.job]
             self._prefilling.pop(job.submit.job, None)
-            if job.request.images:
+            if self._jobs_with_images.pop(job.submit.job, None):
                 job.request.images.move_to(len(job.submit.tokens))  # This frees the remaining images.
             if job.retention:
                 windows_at_end = job.retention.last_pages()  # The conversation's next turn will start from these.
