@@ -103,7 +103,8 @@ def disconnect_hub(empty_cache: Path) -> None:
 def check_assigned_names() -> None:
     """Raise `HostStartError` unless vLLM has the attributes that the host sets on requests and the connector."""
     request = Request("0", [0], SamplingParams(structured_outputs=StructuredOutputsParams(grammar="unused")), None)
-    require(request, "_block_hasher", "next_decode_eligible_step", "prefill_stats", "spec_token_ids")
+    require(request, "_all_token_ids", "update_block_hashes")
+    require(request, "next_decode_eligible_step", "prefill_stats", "spec_token_ids")
     require(request.structured_output_request, "grammar")
     require(KVConnectorBase_V1, "has_pending_block_frees")
 

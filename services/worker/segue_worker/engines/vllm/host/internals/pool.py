@@ -64,21 +64,23 @@ class VllmBlockPool:
         tokens_per_hash = self._pool.hash_block_size
         input_ids = TokenIds(tokens)
         input_length = len(input_ids)
+        # vLLM changes both lists only in place. A reference to the request would make a cycle.
+        hashes = request.block_hashes
+        all_tokens = request._all_token_ids
 
-        def new_hashes(request: Any) -> list[bytes]:
-            """Return the hashes for the pages that a request has completed. vLLM calls this after every token."""
-            known = request.block_hashes
-            start = len(known) * tokens_per_hash
-            if request.num_tokens - start < self._page_size:
-                return []
-            parent = known[-1][:KEY_BYTES] if known else root
-            unhashed = request.all_token_ids[max(start, input_length) :]
+        def hash_new_pages() -> None:
+            """Add the hashes of the pages that the request has completed. vLLM calls this after every token."""
+            start = len(hashes) * tokens_per_hash
+            if len(all_tokens) - start < self._page_size:
+                return
+            parent = hashes[-1][:KEY_BYTES] if hashes else root
+            unhashed = all_tokens[max(start, input_length) :]
             if start < input_length:
                 unhashed = input_ids[start:] + unhashed
-            return self._hashes(page_keys(parent, unhashed, self._page_size))
+            hashes.extend(self._hashes(page_keys(parent, unhashed, self._page_size)))
 
-        request.block_hashes[:] = self._hashes(first_keys)
-        patch(request, "_block_hasher", new_hashes)
+        hashes[:] = self._hashes(first_keys)
+        patch(request, "update_block_hashes", hash_new_pages)
         request.update_block_hashes()
 
     def keys_of(self, request: Any, pages: Mapping[str, Iterable[int]]) -> PageKeys:
