@@ -19,7 +19,12 @@ from segue.protocol.common import FinishReason, GenerationRequest
 from segue_worker.engines.vllm.host.images import JobImages
 from segue_worker.engines.vllm.host.internals.names import patch
 from segue_worker.engines.vllm.host.internals.runner_patches import patch_model_runners
-from segue_worker.engines.vllm.host.internals.versions import mask_rows, sample_logprobs, uses_v1_runner
+from segue_worker.engines.vllm.host.internals.versions import (
+    mask_rows,
+    prompt_token_ids,
+    sample_logprobs,
+    uses_v1_runner,
+)
 from segue_worker.engines.vllm.host.masks import JobMasks, fill_bitmask
 
 _FINISH_REASONS = {
@@ -52,7 +57,7 @@ class JobRequest(Request):  # type: ignore[misc]
         *,
         overtakes: bool = False,
     ) -> None:
-        prompt = request.tokens[: request.output_start].tolist()
+        prompt = prompt_token_ids(request.tokens[: request.output_start])
         output = list(request.tokens[request.output_start :])
         # vLLM asks for masks only if a request has structured output. Its own backend never sees this grammar.
         structured = StructuredOutputsParams(grammar="never compiled") if masks else None

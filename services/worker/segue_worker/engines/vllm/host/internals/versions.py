@@ -9,9 +9,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import numpy as np
 import vllm
 from vllm.platforms import current_platform
 
+from segue.token_ids import TokenIds
 from segue_worker.engines.vllm.host.internals.names import patch
 from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, HostStartError
 
@@ -96,6 +98,11 @@ def cache_group(group: Any) -> CacheGroup:
     manager = KVCacheSpecRegistry.get_manager_class(first, group.role).__name__
     window = first.sliding_window if manager == "SlidingWindowManager" else None
     return CacheGroup(manager, shared.block_size, window, shared.prefix_cacheable, specs)
+
+
+def prompt_token_ids(prompt: TokenIds) -> Any:
+    """Return a prompt for vLLM's `Request`. 0.36 keeps it packed, and so needs no Python integer for each token."""
+    return prompt.tolist() if _IS_0_32 else np.frombuffer(prompt.data, np.int32)
 
 
 def sample_logprobs(batch: Any, index: int) -> Any:
