@@ -46,9 +46,8 @@ def _is_local_origin(origin: str) -> bool:
 
 def _is_local_host(host: str) -> bool:
     name = _host_name(host)
-    if (
-        name in ("localhost", "localhost.") or name.replace(".", "").isdecimal()
-    ):  # Such as 127.1. No top-level domain is a number.
+    is_number = name.replace(".", "").isdecimal()  # Such as 127.1. No top-level domain is a number.
+    if name in ("localhost", "localhost.") or is_number:
         return True
     try:
         ipaddress.ip_address(name)
