@@ -264,9 +264,9 @@ class WorkerMachine:
 
         self._assignments: dict[AssignmentId, AssignmentState] = {}  # In every phase but GONE. Each has a place.
         # Totals over `_assignments` for `load`, which every offer and heartbeat needs.
-        self._decoding = 0
-        self._waiting = 0
-        self._prefetches = 0
+        self._decoding_count = 0
+        self._waiting_count = 0
+        self._prefetch_count = 0
         self._context_tokens = 0
         self._shares = TenantShares(self.config)  # Counts an assignment from its acceptance until it is closed.
         self._starvation = StarvationReservations()
@@ -432,9 +432,9 @@ class WorkerMachine:
         return Load(
             queue_ms=queue_ms,
             active=len(self._assignments),
-            decoding=self._decoding,
-            waiting=self._waiting,
-            prefetches=self._prefetches,
+            decoding=self._decoding_count,
+            waiting=self._waiting_count,
+            prefetches=self._prefetch_count,
             pages=pages,
             dominant_tenant=self._shares.dominant_tenant(scarce_resource),
             queue_full=queue_full,
@@ -976,11 +976,11 @@ class WorkerMachine:
     def _count_phase(self, state: AssignmentState, change: int) -> None:
         """Add 1 or -1 to the totals that include an assignment in its phase."""
         if state.offer.request.prefetch:
-            self._prefetches += change
+            self._prefetch_count += change
         if state.phase is Phase.DECODING:
-            self._decoding += change
+            self._decoding_count += change
         elif state.phase in _NOT_STARTED and not state.offer.request.prefetch:
-            self._waiting += change
+            self._waiting_count += change
 
     def _transition(self, state: AssignmentState, trigger: Trigger, phase: Phase) -> None:
         """Move an assignment to `phase` if `TABLE` allows that, and update the collections that depend on its phase."""
