@@ -975,6 +975,8 @@ class WorkerMachine:
 
     def _count_phase(self, state: AssignmentState, change: int) -> None:
         """Add 1 or -1 to the totals that include an assignment in its phase."""
+        if state.phase is Phase.GONE:
+            return
         if state.offer.request.prefetch:
             self._prefetch_count += change
         if state.phase is Phase.DECODING:

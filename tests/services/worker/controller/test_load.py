@@ -48,6 +48,7 @@ def test_the_totals_match_the_assignments_through_preemptions_and_cancels() -> N
         seen.update(phases)
         not_started = (Phase.CLAIMING, Phase.WAITING, Phase.QUEUED)
         assert load.decoding == phases.count(Phase.DECODING)
+        assert load.prefetches == len(phases) - len(machine.request_phases())
         assert load.waiting == sum(phase in not_started for phase in machine.request_phases())
         assert load.context_tokens == sum(
             len(device.offers[key].request.tokens) + device.generated[key] for key in machine.assignments()
