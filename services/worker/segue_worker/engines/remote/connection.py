@@ -59,9 +59,11 @@ class Stream:
         self._response = response
         self._body = response.content
         protocol = response.connection.protocol if response.connection else None
-        closed = None if protocol is None else protocol.closed
-        if closed is not None:
-            closed.add_done_callback(self._on_closed)
+        self._closed = None if protocol is None else protocol.closed
+        if self._closed is not None:
+            self._closed.add_done_callback(self._on_closed)
+            self._closed.remove_done_callback(_retrieve_error)  # An earlier response may have added it.
+            self._closed.add_done_callback(_retrieve_error)
 
     async def read_some(self) -> bytes:
         """Wait for bytes, and return all that have arrived. The result is empty at the end of the body."""
@@ -79,10 +81,10 @@ class Stream:
     def close(self) -> None:
         """Close the connection, unless the whole body has arrived."""
         self._response.close()
+        if self._closed is not None:  # The connection of the health checks stays open for as long as the worker runs.
+            self._closed.remove_done_callback(self._on_closed)
 
-    def _on_closed(self, closed: asyncio.Future[None]) -> None:
-        if not closed.cancelled():
-            closed.exception()  # asyncio would otherwise log it as never retrieved.
+    def _on_closed(self, _closed: asyncio.Future[None]) -> None:
         if not self._body.is_eof() and self._body.exception() is None:
             self._body.set_exception(aiohttp.ClientPayloadError())
 
@@ -126,6 +128,12 @@ class Connection:
 def describe_failure(error: Exception) -> str:
     """Describe one of `CONNECTION_ERRORS` for logs. The messages of the others can quote the response."""
     return (str(error) if isinstance(error, OSError) else "") or type(error).__name__
+
+
+def _retrieve_error(closed: asyncio.Future[None]) -> None:
+    """Keep asyncio from logging a lost connection's error as never retrieved."""
+    if not closed.cancelled():
+        closed.exception()
 
 
 def _timeouts(connect_s: float, read_s: float | None) -> aiohttp.ClientTimeout:

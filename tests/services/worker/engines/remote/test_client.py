@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
+import weakref
 from contextlib import closing, suppress
 
 import pytest
 
 from segue.protocol.common import FinishReason
-from segue_worker.engines.remote import client, health, model_list
+from segue_worker.engines.remote import client, connection, health, model_list
 from segue_worker.engines.remote.completions import ServerError
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.calls import counting_calls
@@ -84,10 +86,41 @@ async def test_the_health_checks_keep_one_connection(monkeypatch: pytest.MonkeyP
     async with await asyncio.start_server(serve, "127.0.0.1") as listener:
         url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
         remote = client.Client(WorkerSettings(engine="remote", engine_url=url))
-        async with remote.connect() as connection:
+        async with remote.connect() as kept:
             for _ in range(3):
-                await client.check_health(connection, remote.kind)
+                await client.check_health(kept, remote.kind)
     assert connections == 1
+
+
+async def test_a_kept_connection_holds_no_earlier_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A proxy's health page can have a body, which arrives after the headers."""
+    monkeypatch.setattr(client, "_GET_TIMEOUT_S", 100.0)
+    streams: weakref.WeakSet[connection.Stream] = weakref.WeakSet()
+    has_headers = asyncio.Event()
+
+    class ObservedStream(connection.Stream):
+        async def read_all(self) -> bytes:
+            streams.add(self)
+            has_headers.set()
+            return await super().read_all()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(asyncio.IncompleteReadError):
+            while await reader.readuntil(b"\r\n\r\n"):
+                has_headers.clear()
+                writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n")
+                await has_headers.wait()
+                writer.write(b"ok")
+
+    monkeypatch.setattr(connection, "Stream", ObservedStream)
+    async with await asyncio.start_server(serve, "127.0.0.1") as listener:
+        url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+        remote = client.Client(WorkerSettings(engine="remote", engine_url=url))
+        async with remote.connect() as kept:
+            for _ in range(5):
+                await client.check_health(kept, remote.kind)
+            gc.collect()
+            assert not streams
 
 
 async def test_an_endless_event_fails_its_job(
