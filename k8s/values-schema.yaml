@@ -70,11 +70,23 @@ definitions:
         additionalProperties: false
         properties:
           min: *count
-          max: {type: [integer, "null"], minimum: 1}
+          max: &max {type: [integer, "null"], minimum: 1}
           targetRequests: &positive {type: integer, minimum: 1}
           targetQueueSeconds: {type: number, exclusiveMinimum: 0}
-          idleSeconds: {type: integer, minimum: 0, maximum: 3600}
+          busySeconds: &window {type: integer, minimum: 0, maximum: 3600}
+          idleSeconds: *window
+          up: &rate
+            type: object
+            additionalProperties: false
+            properties:
+              workers: {type: [integer, string], minimum: 1, pattern: "^[1-9][0-9]*%$"}
+              seconds: {type: integer, minimum: 1, maximum: 1800}
+          down: *rate
           otherNames: {type: array, items: *servedName}
+      defaultScaling:
+        type: object
+        additionalProperties: false
+        properties: {min: *count, max: *max}
       disk:
         type: object
         additionalProperties: false

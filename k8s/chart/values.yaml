@@ -32,14 +32,19 @@ worker:
   #   without GPUs   4             4           6Gi            4              16
   #   for each GPU   8             12          144Gi          128            160
   resources: {}
+  # `min` is the number of workers, 1 by default. With a higher `max`, KEDA scales between the two, and `min` may be 0.
+  # A preset gives its own model's numbers as `defaultScaling`, which any `scaling` overrides, here or in the entry.
   scaling:
-    # The number of workers. With a higher `max`, KEDA scales between the two, and `min` may be 0.
-    min: 1
     # KEDA adds workers above this many concurrent requests per worker, or this average wait for a prefill.
     targetRequests: 8
     targetQueueSeconds: 1
-    # How long demand must stay low before a worker is removed. A waiting request is demand.
+    # How long demand must stay high before a worker is added, and low before one is removed. A waiting request is demand.
+    busySeconds: 60
     idleSeconds: 900
+    # The most workers that are added or removed within `seconds`, as a number or a percentage of the current ones.
+    # A new worker takes minutes to load its model, and the queue stays long meanwhile, so a higher rate can overshoot.
+    up: {workers: 2, seconds: 300}
+    down: {workers: 1, seconds: 300}
     # Further served names whose requests are demand for these workers, such as the model's LoRA adapters.
     otherNames: []
   # Where scaling.min is at most 1, `maxUnavailable` defaults to 0: the old pod serves until the new one is ready, so

@@ -1824,12 +1824,10 @@ spec:
   advanced:
     horizontalPodAutoscalerConfig:
       behavior:
-        # A new worker takes minutes to load its model, and the queue stays long meanwhile.
         scaleUp:
           stabilizationWindowSeconds: 60
           policies:
             - {type: Pods, value: 2, periodSeconds: 300}
-        # Queues are empty whenever there are enough workers, so remove one at a time.
         scaleDown:
           stabilizationWindowSeconds: 900
           policies:

@@ -43,6 +43,25 @@ def test_the_autoscaler_alone_sets_the_replicas(rendering: Rendering) -> None:
     assert "replicas" not in rendering.find(scaler["scaleTargetRef"]["kind"], scaler["scaleTargetRef"]["name"])["spec"]
 
 
+def test_the_pace_of_scaling_can_be_set() -> None:
+    own = {"busySeconds": 0, "up": {"workers": "100%"}, "down": {"seconds": 60}}
+    values = {
+        "worker": {"scaling": {"up": {"seconds": 15}, "down": {"workers": 3}}},
+        "models": {"qwen": {"scaling": own}},
+    }
+    scaler = Rendering(render("production", values)).find("ScaledObject", "segue-worker-qwen")
+    assert scaler["spec"]["advanced"]["horizontalPodAutoscalerConfig"]["behavior"] == {
+        "scaleUp": {
+            "stabilizationWindowSeconds": 0,
+            "policies": [{"type": "Percent", "value": 100, "periodSeconds": 15}],
+        },
+        "scaleDown": {
+            "stabilizationWindowSeconds": 900,
+            "policies": [{"type": "Pods", "value": 3, "periodSeconds": 60}],
+        },
+    }
+
+
 @needs_prometheus
 @pytest.mark.parametrize(
     ("series", "requests", "queue_s"),

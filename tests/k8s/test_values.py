@@ -46,6 +46,26 @@ def test_scaling_restarts_no_worker() -> None:
     assert (pod.workload["spec"]["replicas"], pod.template) == (0, preset("evaluation").pod("worker").template)
 
 
+@pytest.mark.parametrize(
+    ("base", "values", "expected"),
+    [
+        ("evaluation", "worker: {scaling: {min: 1}}", {"smollm": (1, 1)}),
+        ("gpu", "worker: {scaling: {min: 0, max: 3}}", {"qwen": (0, 3)}),
+        ("production", "worker: {scaling: {min: 3}}", {"qwen": (3, 8)}),
+        ("production", "worker: {scaling: {max: null}}", {"qwen": (2, 2)}),
+        ("production", "{worker: {scaling: {min: 3, max: 4}}, models: {qwen: {scaling: {min: 0}}}}", {"qwen": (0, 4)}),
+        ("production", "models: {own: {source: tiny}}", {"qwen": (2, 8), "own": (1, 1)}),
+    ],
+)
+def test_a_teams_scaling_wins_over_the_presets(base: str, values: str, expected: dict[str, tuple[int, int]]) -> None:
+    rendering = rendered(values, base)
+    found = {key: (rendering.pod(key).workload["spec"].get("replicas"),) * 2 for key in expected}
+    for scaler in rendering.of_kind("ScaledObject"):
+        key = scaler["metadata"]["labels"]["segue/model"]
+        found[key] = (scaler["spec"]["minReplicaCount"], scaler["spec"]["maxReplicaCount"])
+    assert found == expected
+
+
 @pytest.fixture(scope="module")
 def rollout_values() -> Object:
     models = yaml.safe_load("""
@@ -390,6 +410,8 @@ def test_a_chat_template_reaches_only_its_models_workers_unchanged(template: str
         ("worker: {disruptionBudget: {minAvailable: 1, maxUnavailable: 1}}", "disruptionBudget"),
         ("models: {smollm: {disruptionBudget: {minAvailable: -1}}}", "minAvailable"),
         ("models: {smollm: {scaling: {otherNames: [two words]}}}", "otherNames"),
+        ("worker: {scaling: {up: {workers: 0%}}}", "workers"),
+        ("worker: {scaling: {down: {seconds: 1801}}}", "seconds"),
         ("worker: {spot: required}", "spotNodeLabels is empty"),
         ("worker: {maxSkew: 0}", "maxSkew"),
         ("worker: {chatTemplate: templates/chat.jinja}", "pass its file with --set-file"),

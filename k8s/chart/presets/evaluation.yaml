@@ -3,7 +3,7 @@ models:
   smollm:
     source: HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac
     # With two workers, you can delete one in the middle of an answer.
-    scaling: {min: 2}
+    defaultScaling: {min: 2}
     # At 45 KiB per token, this holds the model's whole context of 8,192 tokens.
     settings: {kv_cache_bytes: 400MiB}
 

@@ -2,7 +2,7 @@
 models:
   qwen:
     source: Qwen/Qwen3-8B@b968826d9c46dd6066d109eabc6255188de91218
-    scaling: {min: 2}
+    defaultScaling: {min: 2}
 
 worker:
   engine: vllm

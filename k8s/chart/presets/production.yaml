@@ -3,7 +3,7 @@ models:
   qwen:
     source: Qwen/Qwen3-8B@b968826d9c46dd6066d109eabc6255188de91218
     # With two workers, a stream can resume at once when one dies.
-    scaling: {min: 2, max: 8}
+    defaultScaling: {min: 2, max: 8}
 
 worker:
   engine: vllm

@@ -8,6 +8,8 @@
   {{- $model = mergeOverwrite (include "segue.model.sizes" (int $model.gpus) | fromYaml) $model }}
   {{- $name := hasPrefix "s3://" $model.source | ternary (base $model.source) $model.source }}
   {{- $_ := set $model "name" ($model.name | default (splitList "@" $name | first)) }}
+  {{- $_ = set $model "scaling" (mergeOverwrite (deepCopy ($model.defaultScaling | default dict)) ($model.scaling | default dict)) }}
+  {{- if kindIs "invalid" $model.scaling.min }}{{ $_ = set $model.scaling "min" 1 }}{{ end }}
   {{- $_ = set $model.scaling "max" ($model.scaling.max | default $model.scaling.min) }}
   {{- $_ = set $model "autoscaled" (gt (int $model.scaling.max) (int $model.scaling.min)) }}
   {{- $_ = set $model "rollout" (include "segue.model.rollout" $model | fromYaml) }}
@@ -75,6 +77,12 @@ disrupted, whereas minAvailable counts only the ready ones. Protecting a lone wo
   {{- end }}
 {{- end }}
 {{- toYaml $budget }}
+{{- end }}
+
+{{/* A policy of a HorizontalPodAutoscaler. Takes `scaling.up` or `scaling.down`. */}}
+{{- define "segue.scalingPolicy" -}}
+{{- $workers := include "segue.text" .workers -}}
+{type: {{ hasSuffix "%" $workers | ternary "Percent" "Pods" }}, value: {{ trimSuffix "%" $workers }}, periodSeconds: {{ .seconds }}}
 {{- end }}
 
 {{/* Text if a number or percentage of pods is zero, and otherwise nothing. */}}

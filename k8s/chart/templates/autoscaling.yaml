@@ -27,16 +27,14 @@ spec:
   advanced:
     horizontalPodAutoscalerConfig:
       behavior:
-        # A new worker takes minutes to load its model, and the queue stays long meanwhile.
         scaleUp:
-          stabilizationWindowSeconds: 60
+          stabilizationWindowSeconds: {{ $model.scaling.busySeconds }}
           policies:
-            - {type: Pods, value: 2, periodSeconds: 300}
-        # Queues are empty whenever there are enough workers, so remove one at a time.
+            - {{ include "segue.scalingPolicy" $model.scaling.up }}
         scaleDown:
           stabilizationWindowSeconds: {{ $model.scaling.idleSeconds }}
           policies:
-            - {type: Pods, value: 1, periodSeconds: 300}
+            - {{ include "segue.scalingPolicy" $model.scaling.down }}
   triggers:
     # The terms are the concurrent requests; the shed ones, as if each had run for 15 s; and up to one more for
     # requests that came and went between two scrapes. The ingresses learn of a model from its first worker, so the
