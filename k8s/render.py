@@ -1,6 +1,7 @@
 """Generate everything that derives from the Helm chart.
 
-`python -m k8s.render` updates the committed files: the chart's version and schema, and each preset's manifests.
+`python -m k8s.render` updates the committed files: the chart's version, schema and table of vLLM's flags,
+and each preset's manifests.
 `python -m k8s.render --release FOLDER --registry REGISTRY` writes a release's chart, presets and manifests instead.
 """
 
@@ -16,6 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from k8s.schema import values_schema
+from k8s.vllm_flags import vllm_flags
 from segue_cli.embedded.binaries import HELM, BinaryNotFoundError, find
 
 CHART = Path(__file__).resolve().with_name("chart")
@@ -54,6 +56,7 @@ def generated_files() -> Iterator[tuple[Path, str]]:
     metadata = CHART / "Chart.yaml"
     yield metadata, re.sub(r"(?m)^(version|appVersion): .*", rf"\1: {VERSION}", metadata.read_text())
     yield CHART / "values.schema.json", json.dumps(values_schema(), indent=2) + "\n"
+    yield CHART / "files/vllm-flags.json", json.dumps(vllm_flags(), indent=2, sort_keys=True) + "\n"
     for preset in PRESETS:
         yield MANIFESTS / f"{preset}.yaml", render(preset)
 

@@ -49,7 +49,11 @@ definitions:
       # Kubernetes allows an object 256 KiB of annotations, and `kubectl apply` keeps an escaped copy in one.
       chatTemplate: {type: string, maxLength: 100000}
       settings: {$ref: "#/definitions/workerSettings"}
-      gpus: &count {type: integer, minimum: 0}
+      gpus: {type: [integer, "null"], minimum: 0}
+      stockVllm:
+        type: object
+        additionalProperties: false
+        properties: {image: {type: string}, offloadGiB: &count {type: integer, minimum: 0}, workerResources: *resources}
       runtimeClassName: {type: string}
       spot: {enum: [preferred, required, never]}
       maxSkew: {type: integer, minimum: 1}

@@ -18,12 +18,23 @@ worker:
   # native, vllm or remote. Together with `gpus`, this selects the image.
   # Data parallelism and replicas on several nodes need the remote engine.
   engine: native
-  # The vLLM engine's arguments, as for `vllm serve`: a list, or a string that is pasted from a shell.
+  # Stock vLLM as each worker's sidecar (docs/remote.md, "As a sidecar in Kubernetes").
+  stockVllm:
+    # vLLM's image, as in vllm/vllm-openai:v0.36.0. It selects the remote engine, whatever `worker.engine` is.
+    # `args`, `gpus` and `resources` are then the server's. Both containers get `env` and `volumeMounts`.
+    image: ""
+    # RAM for the server's own KV offloading. The chart adds it to the server's memory and to /dev/shm.
+    offloadGiB: 0
+    workerResources:
+      requests: {cpu: 1}
+      limits: {cpu: 2, memory: 2Gi}
+  # vLLM's arguments, as for `vllm serve`: a list, or a string that is pasted from a shell.
   args: []
   # The text of a Jinja template that replaces the model's own, as from `--set-file models.KEY.chatTemplate=FILE`.
   chatTemplate: ""
-  # NVIDIA GPUs per worker. For more than one, add --tensor-parallel-size to `args`.
-  gpus: 0
+  # `gpus` is the number of NVIDIA GPUs per worker. With vLLM, it must equal the product of the tensor, pipeline and data
+  # parallelism in `args`. That product is the default for stock vLLM, and 0 for all others.
+
   # The compute threads follow the CPU limit. The RAM tier takes half of the memory that the loaded model leaves free.
   # Here and below, a memory request that is left out equals the limit. When you lower a limit, lower its request too.
   # The defaults follow `gpus`:
@@ -31,6 +42,7 @@ worker:
   #                  requests.cpu  limits.cpu  limits.memory  disk.modelGiB  disk.ssdTierGiB
   #   without GPUs   4             4           6Gi            4              16
   #   for each GPU   8             12          144Gi          128            160
+  #   on stock vLLM  4             12          32Gi           128            none
   resources: {}
   # `min` is the number of workers, 1 by default. With a higher `max`, KEDA scales between the two, and `min` may be 0.
   # A preset gives its own model's numbers as `defaultScaling`, which any `scaling` overrides, here or in the entry.

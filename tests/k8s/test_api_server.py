@@ -19,7 +19,13 @@ UPGRADE = {
     "ingress": {"service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.0/8"]}},
     "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
     "spotNodeLabels": {"spot": "true"},
+    "worker": {"stockVllm": {"image": ""}},
     "models": {
+        "stock": {
+            "source": "/model",
+            "stockVllm": {"image": "vllm", "offloadGiB": 1},
+            "args": "A=1 vllm serve /model --chat-template examples/a.jinja",
+        },
         "persistent".ljust(33, "x"): {"source": "tiny", "disk": {"persistent": True}, "spot": "never"},
         "1": {"source": "tiny", "disk": {"storageClass": "nvme"}, "spot": "required"},
         "template": {"source": "tiny", "chatTemplate": "{{ messages }}\n", "maxSkew": 8},

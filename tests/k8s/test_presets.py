@@ -56,7 +56,7 @@ class TestEveryPreset:
         for pod in preset(name).pods:
             assert pod.spec.get("automountServiceAccountToken", True) == (pod.role == "secrets")
             assert pod.spec["enableServiceLinks"] is False
-            for container in pod.containers:
+            for container in pod.containers + pod.spec.get("initContainers", []):
                 assert container["securityContext"]["readOnlyRootFilesystem"]
                 assert container["resources"]["limits"].keys() >= {"cpu", "memory"}
 
@@ -129,7 +129,7 @@ def test_the_catalog_and_etcds_quota_have_space_for_the_budgets_chunks(name: str
     assert pod.settings().etcd_quota_bytes >= ETCD_BYTES_PER_CHUNK * chunks
 
 
-@pytest.mark.parametrize("name", ["evaluation", "gpu"])
+@pytest.mark.parametrize("name", ["evaluation", "gpu", "stock-vllm"])
 def test_the_bundled_stores_have_space_for_the_budget(name: str) -> None:
     catalog, ingress = (preset(name).pod(role).settings() for role in ("catalog", "ingress"))
     etcd = preset(name).pod("etcd")

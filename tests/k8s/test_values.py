@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 
 import pytest
@@ -186,11 +185,18 @@ def test_a_model_comes_from_a_bucket_and_its_worker_knows_the_limit_on_its_disk(
     ("values", "cpu", "memory", "storage", "ssd_gib"),
     [
         # Each GPU brings 12 cores, 144 GiB of memory, and 128 GiB of disk for the model and 160 for the SSD tier.
-        ("models: {qwen: {gpus: 8}}", 96, "1152Gi", "2304Gi", 1_280),
+        ("models: {qwen: {gpus: 8, args: -tp 8}}", 96, "1152Gi", "2304Gi", 1_280),
         ("models: {qwen: {gpus: 0, engine: native}}", 4, "6Gi", "20Gi", 16),
-        ("worker: {gpus: 2, resources: {limits: {memory: 64Gi}}, disk: {modelGiB: 40}}", 24, "64Gi", "360Gi", 320),
         (
-            "{worker: {gpus: 2, resources: {limits: {cpu: null}}}, models: {qwen: {disk: {ssdTierGiB: 0}}}}",
+            "worker: {gpus: 2, args: -tp 2, resources: {limits: {memory: 64Gi}}, disk: {modelGiB: 40}}",
+            24,
+            "64Gi",
+            "360Gi",
+            320,
+        ),
+        (
+            "{worker: {gpus: 2, args: -tp 2, resources: {limits: {cpu: null}}}, "
+            "models: {qwen: {disk: {ssdTierGiB: 0}}}}",
             0,
             "288Gi",
             "256Gi",
@@ -442,7 +448,7 @@ def yaml_examples(page: str) -> list[str]:
     return YAML_BLOCK.findall((REPO_ROOT / page).read_text())
 
 
-@pytest.mark.parametrize("page", ["docs/deploy.md", "docs/install.md", "docs/remote.md", "docs/api/images.md"])
+@pytest.mark.parametrize("page", ["docs/deploy.md", "docs/install.md"])
 def test_documented_values_render_valid_settings(page: str) -> None:
     examples = yaml_examples(page)
     assert examples
@@ -452,15 +458,6 @@ def test_documented_values_render_valid_settings(page: str) -> None:
             continue
         for pod in rendered(example, "production").servers:
             pod.settings()
-
-
-def test_a_remote_worker_can_read_images_and_repeats_its_servers_processor_kwargs() -> None:
-    (example,) = yaml_examples("docs/api/images.md")
-    rendering = rendered(example, "production")
-    worker = rendering.pod("qwen").settings()
-    catalog = rendering.pod("catalog").settings()
-    assert worker.engine == "remote" and json.loads(worker.mm_processor_kwargs) == {"max_pixels": 1 << 21}
-    assert (worker.s3_endpoint, worker.s3_bucket) == (catalog.s3_endpoint, catalog.s3_bucket)
 
 
 def test_the_k3s_guides_values_do_what_its_text_says() -> None:

@@ -5,9 +5,19 @@
 {{- range $key, $entry := .Values.models }}
 {{- if $entry }}
   {{- $model := mergeOverwrite (deepCopy $.Values.worker) (deepCopy $entry) }}
-  {{- $model = mergeOverwrite (include "segue.model.sizes" (int $model.gpus) | fromYaml) $model }}
+  {{- $command := include "segue.vllm.command" $model.args | mustFromJson }}
+  {{- $_ := set $model "neededGpus" (include "segue.vllm.gpus" $command | atoi) }}
+  {{- $isStock := dig "stockVllm" "image" "" $model }}
+  {{- if $isStock }}
+    {{- if ne ($entry.engine | default "remote") "remote" }}
+      {{- fail (printf "models.%s: engine is %s, but stockVllm.image selects the remote engine; remove the first, or set the second to \"\"" $key $entry.engine) }}
+    {{- end }}
+    {{- $_ = set $model "engine" "remote" }}
+    {{- if kindIs "invalid" $model.gpus }}{{ $_ = set $model "gpus" ($model.neededGpus | default 1) }}{{ end }}
+  {{- end }}
+  {{- $model = mergeOverwrite (include "segue.model.sizes" $model | fromYaml) $model }}
   {{- $name := hasPrefix "s3://" $model.source | ternary (base $model.source) $model.source }}
-  {{- $_ := set $model "name" ($model.name | default (splitList "@" $name | first)) }}
+  {{- $_ = set $model "name" ($model.name | default (splitList "@" $name | first)) }}
   {{- $_ = set $model "scaling" (mergeOverwrite (deepCopy ($model.defaultScaling | default dict)) ($model.scaling | default dict)) }}
   {{- if kindIs "invalid" $model.scaling.min }}{{ $_ = set $model.scaling "min" 1 }}{{ end }}
   {{- $_ = set $model.scaling "max" ($model.scaling.max | default $model.scaling.min) }}
@@ -28,19 +38,28 @@
   {{- with include "segue.model.problem" (list $ $model) }}
     {{- fail (printf "models.%s: %s" $key .) }}
   {{- end }}
+  {{- if $isStock }}
+    {{- $stock := dict "root" $ "model" $model "command" $command }}
+    {{- with include "segue.stockVllm.problem" $stock }}
+      {{- fail (printf "models.%s: %s" $key .) }}
+    {{- end }}
+    {{- $model = include "segue.stockVllm.model" $stock | mustFromJson }}
+  {{- end }}
   {{- $_ = set $models $key $model }}
 {{- end }}
 {{- end }}
 {{- toJson $models }}
 {{- end }}
 
-{{/* A worker's default resources and disk (docs/deploy.md, "GPUs"). Takes the number of its GPUs. */}}
+{{/* A worker's default resources and disk (docs/deploy.md, "GPUs"). Takes the model. */}}
 {{- define "segue.model.sizes" -}}
-{{- if . -}}
+{{- $gpus := int .gpus }}
+{{- $isStock := dig "stockVllm" "image" "" . | empty | not }}
+{{- if $gpus -}}
 resources:
-  requests: {cpu: {{ mul . 8 }}}
-  limits: {cpu: {{ mul . 12 }}, memory: {{ mul . 144 }}Gi}
-disk: {modelGiB: {{ mul . 128 }}, ssdTierGiB: {{ mul . 160 }}}
+  requests: {cpu: {{ mul $gpus ($isStock | ternary 4 8) }}}
+  limits: {cpu: {{ mul $gpus 12 }}, memory: {{ mul $gpus ($isStock | ternary 32 144) }}Gi}
+disk: {modelGiB: {{ mul $gpus 128 }}, ssdTierGiB: {{ mul $gpus 160 }}}
 {{- else -}}
 resources:
   requests: {cpu: 4}
@@ -106,6 +125,9 @@ disrupted, whereas minAvailable counts only the ready ones. Protecting a lone wo
 {{- $model := index . 1 }}
 {{- $s3 := (index . 0).Values.s3 }}
 {{- $bucket := regexFind "^s3://[^/]+" $model.source | trimPrefix "s3://" }}
+{{- $isStock := dig "stockVllm" "image" "" $model }}
+{{- $runsVllm := or $isStock (eq $model.engine "vllm") }}
+{{- $knowsGpus := and $runsVllm $model.gpus $model.neededGpus (not (dig "env" "SEGUE_WORKER_VLLM_ARGS" "" $model)) }}
 {{- if not (regexMatch "^(tiny|/.+|s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[^/ ]+)*/?|[^/@ ]+/[^/@ ]+@[^/@ ]+)$" $model.source) -}}
 source is {{ $model.source }}; give an absolute path, s3://BUCKET/PREFIX or OWNER/NAME@COMMIT, so that every pod gets the same weights (or @main to follow the branch)
 {{- else if and $bucket (not $s3.endpoint) (ne $bucket (print $s3.bucket "-models")) -}}
@@ -116,17 +138,21 @@ source is {{ $model.source }}, in the bucket of the KV cache; use another bucket
 scaling.max is {{ $model.scaling.max }}; raise it to at least scaling.min, which is {{ $model.scaling.min }}
 {{- else if and (include "segue.isZero" $model.rollout.maxSurge) (include "segue.isZero" $model.rollout.maxUnavailable) -}}
 rollout.maxSurge and rollout.maxUnavailable are both 0, so no pod could be replaced; raise one of them
-{{- else if and $model.args (ne $model.engine "vllm") -}}
-args are vLLM's, but the engine is {{ $model.engine }}; use `settings` instead
+{{- else if and $model.args (not $runsVllm) -}}
+args are vLLM's, but the engine is {{ $model.engine }}; use `settings` instead, or set stockVllm.image
+{{- else if and (dig "stockVllm" "offloadGiB" 0 $model) (not $isStock) -}}
+stockVllm.offloadGiB is set, but the chart starts no server; set stockVllm.image too, or offloadGiB to 0
 {{- else if and (kindIs "slice" $model.args) (regexMatch "(?m)^--?[^=\\s]+ " (join "\n" $model.args)) -}}
 an item of args {{ toJson $model.args }} has a flag and its value; write --flag=value, or two items, or all of args as one string
-{{- else if and (eq $model.engine "remote") $model.gpus -}}
+{{- else if and $knowsGpus (ne (int $model.gpus) $model.neededGpus) -}}
+gpus is {{ $model.gpus }}, but the parallelism in args uses {{ $model.neededGpus }}; set `gpus: {{ $model.neededGpus }}`, or change --tensor-parallel-size
+{{- else if and (eq $model.engine "remote") $model.gpus (not $isStock) -}}
 gpus is {{ $model.gpus }}, but the remote engine's worker uses none; set `gpus: 0`
 {{- else if and (eq $model.engine "vllm") (not $model.gpus) (not $model.image) -}}
 gpus is 0, but the vLLM image needs a GPU; set `gpus`, or give your own `image`
 {{- else if dig "limits" "nvidia.com/gpu" 0 $model.resources -}}
 resources name nvidia.com/gpu; set `gpus` instead, which also selects the image and tolerates the nodes' taint
-{{- else if eq (eq $model.engine "remote") (empty $model.settings.engine_url) -}}
+{{- else if and (not $isStock) (eq (eq $model.engine "remote") (empty $model.settings.engine_url)) -}}
 `engine: remote` and settings.engine_url need each other; set both or neither
 {{- else if and $model.chatTemplate $model.settings.chat_template -}}
 chatTemplate and settings.chat_template both give a template; remove one of them
@@ -144,6 +170,14 @@ spot is required, but spotNodeLabels is empty; add the label of your spot nodes
   segue/model: {{ index . 1 | quote }}
 {{- end }}
 
+{{/* The variables that put vLLM's compiled kernels on the pod's disk. */}}
+{{- define "segue.vllm.cacheVariables" -}}
+VLLM_CACHE_ROOT: /data/vllm
+TRITON_CACHE_DIR: /data/triton
+FLASHINFER_WORKSPACE_BASE: /data/flashinfer
+FLASHINFER_CUBIN_DIR: /data/flashinfer/cubins
+{{- end }}
+
 {{/* The chart's own part of a worker's pod (see segue.servicePod). Takes the root context and a model. */}}
 {{- define "segue.worker.wiring" -}}
 {{- $root := index . 0 }}
@@ -151,20 +185,22 @@ spot is required, but spotNodeLabels is empty; add the label of your spot nodes
 {{- $disk := $model.disk }}
 {{- $storage := printf "%dGi" (add $disk.modelGiB $disk.ssdTierGiB) }}
 {{- $claim := include "segue.claim" (dict "storage" $storage "storageClass" $disk.storageClass) }}
+{{- $usesGpus := and $model.gpus (not $model.server) }}
 {{- $words := list }}
-{{- if kindIs "string" $model.args }}
+{{- if $model.server }}
+{{- else if kindIs "string" $model.args }}
 {{- $words = list $model.args }}
 {{- else }}
 {{- range $model.args }}
 {{- $words = append $words (include "segue.text" . | replace "'" "'\\''" | squote) }}
 {{- end }}
 {{- end -}}
-image: {{ if eq $model.engine "vllm" }}worker-vllm{{ else if $model.gpus }}worker-cuda{{ else }}worker{{ end }}
+image: {{ if eq $model.engine "vllm" }}worker-vllm{{ else if $usesGpus }}worker-cuda{{ else }}worker{{ end }}
 serviceAccountName: segue-worker
 # Unlike the other services, a worker exits within its shutdown_grace_s.
 exitSeconds: 5
 # The CUDA driver and some kernel libraries keep their caches in HOME, which is /tmp.
-tmpSize: {{ if $model.gpus }}10Gi{{ else }}1Gi{{ end }}
+tmpSize: {{ if $usesGpus }}10Gi{{ else }}1Gi{{ end }}
 settings:
   {{- include "segue.s3Settings" (list $root "worker") | nindent 2 }}
   catalog: segue-catalog:7000
@@ -177,11 +213,11 @@ settings:
   served_model_name: {{ quote $model.name }}
   engine: {{ $model.engine }}
   cache_dir: /data/models
-  {{- if and (dig "limits" "ephemeral-storage" "" $model.resources) (not (or $disk.persistent $disk.storageClass)) }}
+  {{- if and (dig "limits" "ephemeral-storage" "" $model.resources) (not (or $disk.persistent $disk.storageClass $model.server)) }}
   # The kubelet enforces this by eviction, and the file system shows the whole node's disk.
   disk_limit_bytes: {valueFrom: {resourceFieldRef: {resource: limits.ephemeral-storage, divisor: "1"}}}
   {{- end }}
-  {{- if $model.gpus }}
+  {{- if $usesGpus }}
   device: cuda
   {{- end }}
   {{- if and (eq $model.engine "vllm") (eq (int $model.gpus) 1) }}
@@ -209,10 +245,7 @@ env:
   HF_HOME: /data/huggingface
   HF_TOKEN: {valueFrom: {secretKeyRef: {name: segue-hub, key: token, optional: true}}}
   {{- if eq $model.engine "vllm" }}
-  VLLM_CACHE_ROOT: /data/vllm
-  TRITON_CACHE_DIR: /data/triton
-  FLASHINFER_WORKSPACE_BASE: /data/flashinfer
-  FLASHINFER_CUBIN_DIR: /data/flashinfer/cubins
+  {{- include "segue.vllm.cacheVariables" . | nindent 2 }}
   {{- end }}
 volumeMounts:
   - {name: data, mountPath: /data}
@@ -229,9 +262,12 @@ volumes:
       items:
         - {path: chat_template.jinja, fieldRef: {fieldPath: "metadata.annotations['segue/chat-template']"}}
   {{- end }}
-  {{- if eq $model.engine "vllm" }}
+  {{- if or (eq $model.engine "vllm") $model.server }}
   # Tensor parallel ranks communicate through shared memory, and a container gets only 64 MiB by default.
-  - {name: shm, emptyDir: {medium: Memory, sizeLimit: 4Gi}}
+  - {name: shm, emptyDir: {medium: Memory, sizeLimit: {{ add 4 (dig "server" "offloadGiB" 0 $model) }}Gi}}
+  {{- end }}
+  {{- if $model.server }}
+  - {name: vllm-tmp, emptyDir: {sizeLimit: 10Gi}}
   {{- end }}
   {{- if not (or $disk.persistent $disk.storageClass) }}
   # The pod requests this space below. A size limit would get it evicted for weights that exceed modelGiB.

@@ -67,19 +67,7 @@ spec:
         {{- with .wiring.settings.peer_port }}
         - {name: peer, containerPort: {{ . }}}
         {{- end }}
-      env:
-        {{- /* References come first, because $(NAME) expands only an earlier variable. */}}
-        {{- range $name, $value := $env }}
-        {{- if kindIs "map" $value }}
-        - name: {{ $name }}
-          {{- toYaml $value | nindent 10 }}
-        {{- end }}
-        {{- end }}
-        {{- range $name, $value := $env }}
-        {{- if not (kindIs "map" $value) }}
-        - {name: {{ $name }}, value: {{ include "segue.text" $value | quote }}}
-        {{- end }}
-        {{- end }}
+      env: {{- include "segue.env" $env | trim | nindent 8 }}
       resources: {{- toYaml .values.resources | nindent 8 }}
       {{- with .wiring.preStopSeconds }}
       lifecycle:
@@ -120,6 +108,21 @@ spec:
     {{- with concat (.wiring.volumes | default list) (.values.volumes | default list) }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+{{- end }}
+
+{{/* A container's `env`. Takes a map. References come first, because $(NAME) expands only an earlier variable. */}}
+{{- define "segue.env" -}}
+{{- range $name, $value := . }}
+{{- if kindIs "map" $value }}
+- name: {{ $name }}
+  {{- toYaml $value | nindent 2 }}
+{{- end }}
+{{- end }}
+{{- range $name, $value := . }}
+{{- if not (kindIs "map" $value) }}
+- {name: {{ $name }}, value: {{ include "segue.text" $value | quote }}}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{/*

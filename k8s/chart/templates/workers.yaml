@@ -3,6 +3,12 @@
 {{- $wiring := include "segue.worker.wiring" (list $ $model) | fromYaml }}
 {{- $_ := set $model "resources" (merge $model.resources $wiring.resources) }}
 {{- $_ = set $model "tolerations" $wiring.tolerations }}
+{{- if $model.server }}
+{{- /* The team's own init containers come first, because they may fetch the server's files. */}}
+{{- $containers := include "segue.stockVllm.containers" (list $ $model $wiring) | fromYamlArray }}
+{{- $_ = set $model "initContainers" (concat ($model.initContainers | default list) $containers) }}
+{{- $_ = set $model "resources" $model.stockVllm.workerResources }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: {{ $model.disk.persistent | ternary "StatefulSet" "Deployment" }}

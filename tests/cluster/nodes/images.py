@@ -19,10 +19,13 @@ from pathlib import Path
 from k8s.render import VERSION
 from tests.cluster.nodes.isolation import run
 from tests.k8s.rendering import Object
+from tests.support.engines import VLLM_PYTHON
 from tests.support.paths import REPO_ROOT
 
 PAUSE_IMAGE = "localhost/pause:1"
 """The image of the container that holds a pod's namespaces."""
+VLLM_IMAGE = "localhost/vllm-cpu:1"
+"""Stands for vLLM's own image. Its `vllm` is the build for CPUs."""
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 _VARIABLES = {
@@ -52,8 +55,11 @@ def write_images(archive: Path) -> None:
     }
     images = {f"{name}:{VERSION}": (entry_point, _empty_layer()) for name, entry_point in entry_points.items()}
     images[PAUSE_IMAGE] = ([str(_program("sleep")), "infinity"], _layer_with(_program("sleep")))
+    images[VLLM_IMAGE] = (["vllm", "serve"], _empty_layer())
     variables = _VARIABLES | {"PATH": f"{sys.prefix}/bin:/usr/bin"}
     runtime = {"User": "65532:65532", "WorkingDir": "/tmp", "Env": [f"{k}={v}" for k, v in variables.items()]}
+    # Like the original, it names no user and has none of Segue's variables.
+    vllm_runtime = {"WorkingDir": "/tmp", "Env": [f"PATH={Path(VLLM_PYTHON).parent}:/usr/bin"]}
 
     manifest = []
     with tarfile.open(archive, "w") as tar:
@@ -61,7 +67,7 @@ def write_images(archive: Path) -> None:
             config = {
                 "architecture": _ARCHITECTURES[platform.machine()],
                 "os": "linux",
-                "config": runtime | {"Entrypoint": entry_point},
+                "config": (vllm_runtime if name == VLLM_IMAGE else runtime) | {"Entrypoint": entry_point},
                 "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]},
             }
             _add(tar, f"{index}.json", json.dumps(config).encode())

@@ -6,17 +6,19 @@ It has echo workers and an etcd of three members, but the bundled MinIO, and nei
 from __future__ import annotations
 
 import asyncio
-import re
+import os
+import signal
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
-import yaml
+from openai import AsyncOpenAI
 from openai.types import Completion
 
-from k8s.render import VERSION
 from segue.contracts.v1 import catalog_pb2_grpc, decisions_pb2, router_pb2, router_pb2_grpc
 from segue.service.access import Role
 from segue_cli.embedded.polling import poll
@@ -24,10 +26,10 @@ from tests.cluster.conftest import Report
 from tests.cluster.installation import TIMEOUT_S, Cluster, Installation, is_ready, wait_for_model
 from tests.cluster.nodes.cluster import STORAGE_NODE, WEIGHTS, Nodes
 from tests.cluster.nodes.etcd import Etcd, start_etcd
+from tests.cluster.nodes.images import VLLM_IMAGE
 from tests.cluster.traffic import CLIENT, ECHO_ENTRY, MODEL, arrivals, start_client
 from tests.k8s.rendering import Object
-from tests.support.engines import PLAIN_VLLM_VARIABLES, VLLM_032_V1
-from tests.support.paths import REPO_ROOT
+from tests.support.engines import PLAIN_VLLM_VARIABLES
 from tests.support.processes import run_command
 from tests.support.vllm_server import SERVER_ARGUMENTS
 
@@ -35,6 +37,8 @@ pytestmark = pytest.mark.timeout(1_800)
 
 STATELESS = ("segue-ingress", "segue-router", "segue-catalog")
 WORKERS = f"segue/model={MODEL}"
+SIDECARS = "segue/model=remote"
+STORY: Object = {"model": "remote", "prompt": "Once upon a time", "temperature": 0, "extra_body": {"ignore_eos": True}}
 NOTICE_S = 30
 SMALL = {"resources": {"requests": {"cpu": "50m"}}}
 VALUES = {
@@ -236,45 +240,133 @@ async def test_streams_survive_two_spot_nodes_that_vanish_together(
 
 
 def sidecar_entry() -> Object:
-    """Return the example of docs/remote.md, with a small model and vLLM's build for CPUs in place of its image."""
-    (example,) = re.findall(r"(?s)```yaml\n(models:.*?)```", (REPO_ROOT / "docs/remote.md").read_text())
-    (entry,) = yaml.safe_load(example)["models"].values()
-    (sidecar,) = entry["initContainers"]
-    flags = [argument for argument in sidecar.pop("args")[1:] if not argument.startswith("--revision")]
-    sidecar["image"] = f"segue-worker:{VERSION}"
-    sidecar["command"] = VLLM_032_V1.serve_command(WEIGHTS, *flags, *SERVER_ARGUMENTS)
-    sidecar["env"] += [{"name": name, "value": value} for name, value in PLAIN_VLLM_VARIABLES.items()]
-    entry["resources"]["requests"]["cpu"] = "50m"
-    return entry | {"name": "remote", "source": str(WEIGHTS), "disk": {"modelGiB": 1, "ssdTierGiB": 0}}
+    """Return a model with the chart's own sidecar, in which vLLM's build for CPUs serves a small model."""
+    variables = (f"{name}={value}" for name, value in PLAIN_VLLM_VARIABLES.items())
+    return {
+        "name": STORY["model"],
+        "source": str(WEIGHTS),
+        "stockVllm": {"image": VLLM_IMAGE, "workerResources": SMALL["resources"]},
+        "args": " ".join([*variables, "vllm", "serve", str(WEIGHTS), *SERVER_ARGUMENTS]),
+        "gpus": 0,
+        "disk": {"modelGiB": 1},
+        "scaling": {"min": 2},
+        **SMALL,
+    }
 
 
-async def test_a_deleted_pod_with_a_vllm_sidecar_hands_its_stream_over(segue: Installation, report: Report) -> None:
-    await segue.upgrade({"models": {"remote": sidecar_entry() | {"scaling": {"min": 2}}}})
-    request = {"model": "remote", "prompt": "Once upon a time", "temperature": 0, "extra_body": {"ignore_eos": True}}
+@pytest.fixture
+async def vllm_client(segue: Installation) -> AsyncIterator[AsyncOpenAI]:
+    """A client of two workers with vLLM sidecars."""
+    await segue.upgrade({"models": {"remote": sidecar_entry()}})
+    async with segue.client() as client:
+        await wait_for_model(client, STORY["model"])
+        yield client
+
+
+async def read_story(client: AsyncOpenAI, disturb: Callable[[], Awaitable[None]]) -> None:
+    """Read an answer before, during and after a disturbance, and assert that it equals an undisturbed one."""
     pieces: list[str] = []
 
     async def read(stream: AsyncIterator[Completion], count: int) -> None:
         pieces.extend([(await anext(stream)).choices[0].text for _ in range(count)])
 
-    async with segue.client() as client:
-        await wait_for_model(client, "remote")
-        async with await client.completions.create(**request, max_tokens=8_000, stream=True) as stream:
-            await read(stream, 10)
-            (victim,) = await busy_workers(segue, 1)
-            started_at = time.monotonic()
-            deletion = asyncio.create_task(segue.kubectl("delete", "pod", victim))
-            while not deletion.done():
-                await read(stream, 1)
-            await deletion
-            report(f"the pod was gone after {time.monotonic() - started_at:.0f} s")
-            await read(stream, 50)
-        text = "".join(pieces)
-        await wait_for_handover(segue, victim)
-        undisturbed = ""
-        async with await client.completions.create(**request, max_tokens=8_000, stream=True) as stream:
-            while len(undisturbed) < len(text):
-                undisturbed += (await anext(stream)).choices[0].text
+    async with await client.completions.create(**STORY, max_tokens=8_000, stream=True) as stream:
+        await read(stream, 10)
+        disturbance = asyncio.ensure_future(disturb())
+        while not disturbance.done():
+            await read(stream, 1)
+        await disturbance
+        await read(stream, 50)
+    text = "".join(pieces)
+    undisturbed = ""
+    async with await client.completions.create(**STORY, max_tokens=8_000, stream=True) as stream:
+        while len(undisturbed) < len(text):
+            undisturbed += (await anext(stream)).choices[0].text
     assert text.strip() and undisturbed.startswith(text)
+
+
+async def sidecar_status(segue: Installation, pod: str) -> Object:
+    (status,) = (await segue.pods(SIDECARS))[pod]["status"]["initContainerStatuses"]
+    return status
+
+
+def kill_container(status: Object) -> None:
+    """Send SIGKILL to a container's processes. Its own first process could not be killed from inside."""
+    container_id = status["containerID"].rpartition("/")[2]
+    killed = 0
+    for cgroups in Path("/proc").glob("[0-9]*/cgroup"):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            if container_id in cgroups.read_text():
+                os.kill(int(cgroups.parent.name), signal.SIGKILL)
+                killed += 1
+    assert killed, f"no process is in the container {container_id}"
+
+
+async def test_a_deleted_pod_with_a_vllm_sidecar_hands_its_stream_over(
+    segue: Installation, vllm_client: AsyncOpenAI, report: Report
+) -> None:
+    victims = []
+
+    async def delete() -> None:
+        victims.extend(await busy_workers(segue, 1))
+        started_at = time.monotonic()
+        await segue.kubectl("delete", "pod", *victims)
+        report(f"the pod was gone after {time.monotonic() - started_at:.0f} s")
+
+    await read_story(vllm_client, delete)
+    await wait_for_handover(segue, *victims)
+
+
+async def test_a_killed_vllm_sidecar_loses_no_token_and_returns_without_its_ram_tier(
+    segue: Installation, vllm_client: AsyncOpenAI
+) -> None:
+    async def in_sidecar(pod: str, *command: str) -> str:
+        return await segue.kubectl("exec", pod, "--container=vllm", "--", *command)
+
+    pods = await segue.pods(SIDECARS)
+    for pod in pods:  # This build of vLLM cannot offload, so a file stands for its RAM tier.
+        await in_sidecar(pod, "touch", "/dev/shm/vllm_offload_1.mmap", "/dev/shm/other")
+    victims = []
+
+    async def kill() -> None:
+        victims.extend(await busy_workers(segue, 1))
+        kill_container(await sidecar_status(segue, *victims))
+        async for _ in poll("the stream runs on the other worker", TIMEOUT_S, interval_s=0.5):
+            if await busy_workers(segue, 1) != victims:
+                break
+
+    await read_story(vllm_client, kill)
+    (victim,) = victims
+    async for _ in poll("the sidecar has restarted", TIMEOUT_S, interval_s=1):
+        if (await sidecar_status(segue, victim))["restartCount"] == 1:
+            break
+    await segue.settle()
+    assert (await segue.pods(SIDECARS)).keys() == pods.keys()
+    left = (await in_sidecar(victim, "ls", "/dev/shm")).split()
+    assert "other" in left and "vllm_offload_1.mmap" not in left
+
+
+async def test_a_rollout_of_vllm_sidecars_fails_no_request(
+    segue: Installation, vllm_client: AsyncOpenAI, report: Report
+) -> None:
+    async def answer() -> str:
+        stream = await vllm_client.completions.create(**STORY, max_tokens=200, stream=True)
+        return "".join([event.choices[0].text async for event in stream if event.choices])
+
+    before = await segue.pods(SIDECARS)
+    expected = await answer()
+    arguments = sidecar_entry()["args"] + " --max-model-len 4096"
+    rollout = asyncio.create_task(segue.upgrade({"models": {"remote": {"args": arguments}}}))
+    answers = []
+    while not rollout.done():
+        answers.append(await answer())
+    await rollout
+    answers.append(await answer())
+    report(f"{len(answers)} answers")
+    assert expected.strip() and set(answers) == {expected}
+    after = await segue.pods(SIDECARS)
+    assert len(after) == 2 and not after.keys() & before.keys()
+    assert all(pod["spec"]["initContainers"][0]["args"][-1] == "4096" for pod in after.values())
 
 
 async def test_a_vanished_on_demand_node_breaks_only_connections_to_its_ingress(
