@@ -2,7 +2,7 @@
 
 `python -m k8s.render` updates the committed files: the chart's version, schema and table of vLLM's flags,
 and each preset's manifests.
-`python -m k8s.render --release FOLDER --registry REGISTRY` writes a release's chart, presets and manifests instead.
+With `--release FOLDER --registry REGISTRY --tag TAG`, it writes a build's chart, presets and manifests instead.
 """
 
 import argparse
@@ -61,28 +61,30 @@ def generated_files() -> Iterator[tuple[Path, str]]:
         yield MANIFESTS / f"{preset}.yaml", render(preset)
 
 
-def write_release(folder: Path, registry: str) -> None:
-    """Write the packaged chart, and each preset's values and manifests. All of them pull images from `registry`."""
+def write_release(folder: Path, registry: str, tag: str) -> None:
+    """Write the packaged chart, and each preset's values and manifests. All pull images with `tag` from `registry`."""
+    version = tag if tag.startswith(VERSION) else f"{VERSION}-{tag}"  # Helm needs a semantic version.
     with tempfile.TemporaryDirectory() as scratch:
         values = shutil.copytree(CHART, Path(scratch, "segue")) / "values.yaml"
         # A YAML library would drop the comments, which `helm show values` prints.
         values.write_text(values.read_text().replace('registry: ""', f"registry: {registry}"))
-        helm("package", values.parent, f"--destination={folder}")
+        helm("package", values.parent, f"--destination={folder}", f"--version={version}", f"--app-version={tag}")
     for preset, path in PRESETS.items():
         shutil.copy(path, folder / f"values-{preset}.yaml")
-        (folder / f"segue-{preset}.yaml").write_text(render(preset, chart=folder / f"segue-{VERSION}.tgz"))
+        (folder / f"segue-{preset}.yaml").write_text(render(preset, chart=folder / f"segue-{version}.tgz"))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--release", type=Path, metavar="FOLDER")
     parser.add_argument("--registry")
+    parser.add_argument("--tag", default=VERSION)
     options = parser.parse_args()
     if bool(options.release) != bool(options.registry):
         parser.error("--release and --registry need each other")
     try:
         if options.release:
-            write_release(options.release, options.registry)
+            write_release(options.release, options.registry, options.tag)
         else:
             for path, text in generated_files():
                 path.write_text(text)

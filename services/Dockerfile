@@ -33,7 +33,9 @@ COPY libs libs
 # The `segue` command imports from every service, so all sources are installed. They take a few megabytes.
 COPY services services
 COPY cli cli
-RUN pip install --no-deps . && pip check
+# `make images` passes the commit, as in +g7db3dccf0a, which then is part of the version that each process reports.
+ARG VERSION_SUFFIX
+RUN sed -i "s/^version = \"[^\"]*/&$VERSION_SUFFIX/" pyproject.toml && pip install --no-deps . && pip check
 
 FROM docker.io/library/python:3.14-slim AS runtime
 COPY --from=build /venv /venv

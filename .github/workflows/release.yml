@@ -24,7 +24,7 @@ jobs:
         run: |
           fail() { echo "::error::$1"; exit 1; }
           version=$(make --silent version)
-          [ "$GITHUB_REF_NAME" = "v$version" ] || fail "the tag is $GITHUB_REF_NAME, but pyproject.toml has $version"
+          [ "$GITHUB_REF_NAME" = "v$version" ] || fail "the tag is $GITHUB_REF_NAME, but pyproject.toml and the commit give $version"
           grep -q "^## $version ([0-9-]*)$" CHANGELOG.md || fail "give CHANGELOG.md the heading: $version (YYYY-MM-DD)"
           [[ "$REGISTRY" =~ ^[^A-Z/]+/[^A-Z]+$ ]] || fail "set the repository's variable REGISTRY to HOST/PATH, in lower case"
 

@@ -161,7 +161,7 @@ settings:
 images:
   # The prefix of the images' names. Without one, the images must already be on the nodes.
   registry: ""
-  # The default is the chart's version.
+  # The default is the chart's version. In a checkout, that lacks the commit, so give the output of `make -s version`.
   tag: ""
   pullPolicy: IfNotPresent
   # As in [{name: my-registry}].

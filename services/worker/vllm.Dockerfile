@@ -18,7 +18,9 @@ COPY README.md LICENSE ./
 COPY libs libs
 COPY services services
 COPY cli cli
-RUN pip install --no-deps . && pip check
+# `make images` passes the commit, as in +g7db3dccf0a, which then is part of the version that each process reports.
+ARG VERSION_SUFFIX
+RUN sed -i "s/^version = \"[^\"]*/&$VERSION_SUFFIX/" pyproject.toml && pip install --no-deps . && pip check
 
 FROM docker.io/vllm/vllm-openai:v0.36.0
 COPY --from=build /venv /venv

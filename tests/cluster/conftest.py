@@ -21,6 +21,7 @@ Report = Callable[[str], None]
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--context", help="The kubectl context of the cluster. There is no default.")
     parser.addoption("--nodes", action="store_true", help="Start a cluster instead. Only `make test-nodes` may.")
+    parser.addoption("--tag", default="", help="The tag of the images, unless --values sets one.")
     parser.addoption("--values", type=Path, help="Chart values that this cluster needs, such as its registry.")
     parser.addoption("--segue", type=Path, help="A `segue` that is installed without extras, instead of a new one.")
 
@@ -42,7 +43,8 @@ def cluster(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactor
     context = CONTEXT if nodes else pytestconfig.getoption("--context")
     if not context:
         pytest.exit("name the cluster with --context; the current context is never used", pytest.ExitCode.USAGE_ERROR)
-    return Cluster(context, pytestconfig.getoption("--values"), tmp_path_factory.mktemp("values"))
+    folder = tmp_path_factory.mktemp("values")
+    return Cluster(context, pytestconfig.getoption("--values"), folder, tag=pytestconfig.getoption("--tag"))
 
 
 @pytest.fixture

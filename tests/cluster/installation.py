@@ -28,11 +28,12 @@ _SERVERS = "app.kubernetes.io/part-of=segue,app.kubernetes.io/name!=segue-secret
 
 @dataclass(frozen=True)
 class Cluster:
-    """A kubectl context, the file of chart values that its cluster needs, and a folder for generated files."""
+    """A kubectl context, the file of chart values that its cluster needs, a scratch folder, and the images' tag."""
 
     context: str
     values: Path | None
     folder: Path
+    tag: str = ""
 
     @asynccontextmanager
     async def installation(self, preset: str = "evaluation") -> AsyncIterator[Installation]:
@@ -57,7 +58,8 @@ class Installation:
     def __init__(self, cluster: Cluster, preset: str) -> None:
         self.cluster = cluster
         self.namespace = f"segue-test-{secrets.token_hex(4)}"
-        self._values_files = [path for path in (PRESETS[preset], cluster.values) if path]
+        tag = self._write(json.dumps({"images": {"tag": cluster.tag}}))
+        self._values_files = [path for path in (PRESETS[preset], tag, cluster.values) if path]
 
     async def kubectl(self, *arguments: str) -> str:
         result = await run_command(await self.kubectl_command(*arguments), TIMEOUT_S)

@@ -8,9 +8,9 @@ import subprocess
 
 import pytest
 
-from k8s.render import VERSION
 from segue.service.settings import SERVICES
 from tests.images.builds import BUILDAH, build_images, can_get_cpu_torch, make_images, run
+from tests.support.paths import REPO_ROOT
 
 pytestmark = pytest.mark.timeout(3_600)
 
@@ -22,8 +22,12 @@ def images() -> None:
     build_images()
 
 
+def tag() -> str:
+    return run("make", "--silent", f"--directory={REPO_ROOT}", "version")
+
+
 def run_in(image: str, *command: str) -> str:
-    container = run(*BUILDAH, "from", "--pull-never", f"docker.io/library/segue-{image}:{VERSION}")
+    container = run(*BUILDAH, "from", "--pull-never", f"docker.io/library/segue-{image}:{tag()}")
     try:
         return run(*BUILDAH, "run", "--isolation=chroot", container, *command)
     finally:
@@ -33,6 +37,12 @@ def run_in(image: str, *command: str) -> str:
 @pytest.mark.parametrize("service", SERVICES)
 def test_a_service_starts_with_only_its_own_dependencies(service: str) -> None:
     assert f"SEGUE_{service.upper()}_LISTEN" in run_in(service, "python", "-m", f"segue_{service}", "--help")
+
+
+@pytest.mark.parametrize("service", SERVICES)
+def test_a_service_knows_its_commit(service: str) -> None:
+    script = "from importlib.metadata import version; print(version('segue'))"
+    assert run_in(service, "python", "-c", script).replace("+", "-") == tag()
 
 
 @pytest.mark.parametrize("store", ["etcd", "minio"])

@@ -121,6 +121,7 @@ def test_minios_image_builds_only_with_its_licence_and_source(missing: str, tmp_
 
 def test_make_builds_every_image_that_the_manifests_name() -> None:
     command = ["make", "--dry-run", "images", "image-worker-vllm", "BUILDER=buildah", "REGISTRY=example.org"]
+    command.append("STAMP=")  # The committed manifests are a release's.
     output = subprocess.run(command, cwd=REPO_ROOT, check=True, capture_output=True, text=True).stdout
     builds = re.findall(r"buildah build -f (\S+) -t example.org/segue-(\S+):(\S+) (.*)", output)
     assert all((REPO_ROOT / dockerfile).is_file() for dockerfile, *_ in builds)

@@ -7,7 +7,7 @@ import re
 import pytest
 import yaml
 
-from k8s.render import CHART, HelmError, helm, render
+from k8s.render import CHART, VERSION, HelmError, helm, render
 from segue.service.settings import SERVICES
 from segue_worker.engines.vllm.factory import vllm_arguments
 from segue_worker.engines.vllm.serve_command import adopt_serve_command
@@ -472,7 +472,7 @@ def test_the_k3s_guides_values_do_what_its_text_says() -> None:
 
     (copied,) = re.findall(r'(?m)^IMAGES="(.+)"$', page)
     images = {(each["image"], each["imagePullPolicy"]) for pod in rendering.pods for each in pod.containers}
-    assert images == {(f"segue-{name}:build-1", "Never") for name in copied.split()}
+    assert images == {(f"segue-{name}:{VERSION}", "Never") for name in copied.split()}
     for pod in rendering.pods:
         assert (pod.spec.get("runtimeClassName") == "nvidia") == (pod is worker)
         assert ("nodeSelector" in pod.spec) == (pod is not worker)
