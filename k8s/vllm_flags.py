@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from segue_worker.engines.vllm.serve_command import _CALL_FORMATS
+from segue_worker.engines.vllm.serve_command import CALL_FORMATS
 from segue_worker.engines.vllm.server_flags import REFUSED
 
 _ONE_SERVER = "the chart runs a whole server in each pod, so start servers on several nodes yourself (docs/remote.md)"
@@ -15,4 +15,4 @@ def vllm_flags() -> dict[str, Mapping[str, str]]:
     refused["--api-key"] = "the server listens only on loopback, and clients get their keys from `segue keys create`"
     refused["--hf-token"] = "put the token into the Secret segue-hub"
     refused["--config"] = "the chart cannot read that file, so write its keys as flags"
-    return {"callFormats": _CALL_FORMATS, "refused": refused}
+    return {"callFormats": CALL_FORMATS, "refused": refused}

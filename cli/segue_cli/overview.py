@@ -66,6 +66,7 @@ class Worker:
         step_ms: The time of its latest decode steps, or 0 if it had none in the last minute.
         slowdown: How many times slower its decode or its prefill has become, whichever is more.
         lost_s_ago: The time since it was last lost, if that was in the last few minutes.
+        build: Its version and commit. That is empty if it reports none, and None while it is not in the catalog.
     """
 
     name: str
@@ -83,6 +84,7 @@ class Worker:
     step_ms: float = 0.0
     slowdown: float = 0.0
     lost_s_ago: int | None = None
+    build: str | None = None
 
 
 @dataclass(frozen=True)
@@ -93,12 +95,14 @@ class Fleet:
         readiness: The state of the router's tunnel pool, such as `ready` or `degraded`.
         queued: The requests that wait in this router.
         departed: The workers that were listed in the last few minutes, and have left without being lost.
+        builds: The builds of the router and its ingresses, each with `router` or `ingress`.
     """
 
     readiness: str
     queued: int
     workers: list[Worker]
     departed: list[str] = field(default_factory=list)
+    builds: Sequence[tuple[str, str]] = ()
 
 
 @dataclass(frozen=True)
@@ -127,6 +131,7 @@ class Overview:
 
     Attributes:
         router: The address or label of the router whose view `fleet` is.
+        catalog_build: The build of the catalog that answered.
     """
 
     router: str
@@ -134,6 +139,7 @@ class Overview:
     fleet_error: str | None = None
     traffic: Traffic | None = None
     traffic_error: str | None = None
+    catalog_build: str | None = None
 
 
 class ClusterReader:
@@ -147,6 +153,7 @@ class ClusterReader:
 
         # The result of the latest read of the catalog, which is reused until it expires.
         self._model_names: dict[str, str] = {}  # By fingerprint.
+        self._catalog_build: str | None = None
         self._traffic: Traffic | None = None
         self._traffic_error: str | None = NO_CATALOG
         self._catalog_read_expires_s = -math.inf  # By `time.monotonic`.
@@ -163,7 +170,12 @@ class ClusterReader:
         async with self._catalog_lock:
             if self._catalog_target is not None and time.monotonic() >= self._catalog_read_expires_s:
                 await self._read_catalog(self._catalog_target)
-        overview = Overview(self._router_target.display_name, traffic=self._traffic, traffic_error=self._traffic_error)
+        overview = Overview(
+            self._router_target.display_name,
+            traffic=self._traffic,
+            traffic_error=self._traffic_error,
+            catalog_build=self._catalog_build,
+        )
 
         try:
             return replace(overview, fleet=await self._read_fleet())
@@ -196,7 +208,8 @@ class ClusterReader:
         workers = summarize_workers(listing, drained, self._model_names)
         # A router that has just started has no endpoint map, and lists no worker.
         departed = self._find_departed(workers) if listing.revision else []
-        return Fleet(readiness=pool.readiness, queued=listing.waiting, workers=workers, departed=departed)
+        builds = [(listing.build, "router"), *((build, "ingress") for build in listing.ingress_builds)]
+        return Fleet(pool.readiness, queued=listing.waiting, workers=workers, departed=departed, builds=builds)
 
     def _find_departed(self, workers: Sequence[Worker]) -> list[str]:
         """Remember the present workers, and return the value of `Fleet.departed`."""
@@ -237,6 +250,7 @@ class ClusterReader:
         from_ms = round((time.time() - _MAX_RECORD_AGE_S) * 1_000)
         try:
             models = await self._catalog.ListModels(registration_pb2.ListModelsRequest(), timeout=RPC_TIMEOUT_S)
+            self._catalog_build = models.build
             self._model_names = {
                 fingerprint: served.name for served in models.names for fingerprint in served.fingerprints
             }
@@ -244,6 +258,7 @@ class ClusterReader:
             self._traffic = summarize_traffic(self._records, self._failover_records)
             self._traffic_error = None
         except grpc.aio.AioRpcError as error:
+            self._catalog_build = None
             self._traffic = None
             self._traffic_error = describe_error(error, Role.CATALOG, catalog)
         self._catalog_read_expires_s = time.monotonic() + _CATALOG_INTERVAL_S
@@ -321,6 +336,7 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
         standby_copied_tokens=heartbeat.standby_copied_tokens,
         step_ms=pace.step_ms,
         slowdown=max(pace.slowdown, prefill_pace.slowdown),
+        build=status.endpoint.build if status.listed else None,
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from datetime import datetime
 
 from rich.console import Group, RenderableType
@@ -15,6 +16,7 @@ from segue_cli.overview import Fleet, Overview, Traffic, Worker
 _MIN_SHOWN_SLOWDOWN = 2.0
 _MAX_SHOWN_FAILOVERS = 3
 _BAR_CHARS = 10
+_UNKNOWN_BUILD = "unknown"
 _STATE_STYLES = {"ready": "green", "degraded": "yellow", "draining": "yellow", "unlisted": "yellow"}
 
 
@@ -34,6 +36,7 @@ def render(overview: Overview) -> RenderableType:
         rows += _traffic_rows(overview.traffic)
     else:
         rows.append(("requests", Text(str(overview.traffic_error), "yellow")))
+    rows += _build_rows(overview)
     for label, text in rows:
         lines.add_row(label, text)
 
@@ -61,6 +64,26 @@ def _fleet_rows(fleet: Fleet, router: str) -> list[tuple[str, Text]]:
         share = sum(worker.standby_copied_tokens for worker in workers) / eligible_tokens
         rows.append(("standby", Text(f"{share:.0%} of {eligible_tokens:,} eligible running tokens have a copy")))
     return rows
+
+
+def _build_rows(overview: Overview) -> list[tuple[str, Text]]:
+    """Return a row for each build, such as `0.1.0+g7db3dccf0a: catalog, router, ingress, 2 workers`."""
+    processes: defaultdict[str, list[str]] = defaultdict(list)
+    if overview.catalog_build is not None:
+        processes[overview.catalog_build].append("catalog")
+    if overview.fleet:
+        for build, service in overview.fleet.builds:
+            processes[build].append(service)
+        for build, count in _worker_builds(overview.fleet).items():
+            processes[build].append(f"{count} worker{'' if count == 1 else 's'}")
+    style = "yellow" if len(processes) > 1 else ""
+    return [
+        ("build", Text(f"{build or _UNKNOWN_BUILD}: {', '.join(names)}", style)) for build, names in processes.items()
+    ]
+
+
+def _worker_builds(fleet: Fleet) -> Counter[str]:
+    return Counter(worker.build for worker in fleet.workers if worker.build is not None)
 
 
 def _traffic_rows(traffic: Traffic) -> list[tuple[str, Text]]:
@@ -97,10 +120,13 @@ def _workers(fleet: Fleet) -> Table:
         table.add_column(heading, justify="right", no_wrap=True)
 
     several_models = len({tuple(worker.models) for worker in fleet.workers}) > 1
+    several_builds = len(_worker_builds(fleet)) > 1
     for worker in fleet.workers:
         name = Text(worker.name)
         if several_models:
             name.append(f"\n{', '.join(worker.models)}", "dim")
+        if several_builds and worker.build is not None:
+            name.append(f"\n{worker.build or _UNKNOWN_BUILD}", "dim")
         cells: list[RenderableType] = [name, _state(worker.state)]
         has_heartbeat = worker.kv_total_tokens > 0
         if has_heartbeat:

@@ -130,6 +130,7 @@ class Endpoint:
     max_context: int = 0  # In tokens. The catalog copies it from the registered models.
     peer_port: int = 0  # Where other workers read its KV cache. It is 0 if it stores none.
     node: str = ""  # Identifies its machine.
+    build: str = ""  # Segue's version, with its image's commit.
 
 
 @dataclass(frozen=True, slots=True)

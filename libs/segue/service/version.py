@@ -3,6 +3,8 @@
 Every channel from `open_channel` names the version in its user agent. A server answers the calls in `_CONNECTING_CALLS`
 with its own version in the initial metadata, and the caller checks that with `check_server`, so that both ends log
 a mismatch. `checked_response` and `checked_stream` add that check to a unary and to a streaming call.
+
+The user agent also names the process's build, which is only shown to operators.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import inspect
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
+from importlib import metadata
 from typing import Any
 
 import grpc
@@ -25,6 +28,10 @@ PROTOCOL_VERSION = 4
 """Raise this when a release cannot work with the previous one. A new request field needs no new version, because a
 router or worker that does not know the field refuses the request."""
 
+BUILD = metadata.version("segue")
+"""Segue's version. Unless an image is a release, `make images` adds its commit, as in 0.1.0+g7db3dccf0a."""
+
+_BUILD_IN_USER_AGENT = re.compile(r"segue-build/([\w.+]{1,64})")
 _KEY = "segue-protocol"
 _USER_AGENT = re.compile(rf"{_KEY}/(\d{{1,9}})\b")
 # The calls with which one service begins to use another. Only these are checked.
@@ -60,8 +67,18 @@ class ProtocolVersionError(ServiceError):
 
 
 def user_agent() -> str:
-    """Return the text by which a channel names this process's version."""
-    return f"{_KEY}/{PROTOCOL_VERSION}"
+    """Return the text by which a channel names this process's version and build."""
+    return f"{_KEY}/{PROTOCOL_VERSION} segue-build/{BUILD}"
+
+
+def client_build(context: Any) -> str:
+    """Return the build of a call's client, or an empty string if it names none."""
+    match = _BUILD_IN_USER_AGENT.search(_client_user_agent(context))
+    return match[1] if match else ""
+
+
+def _client_user_agent(context: Any) -> str:
+    return str(dict(context.invocation_metadata() or ()).get("user-agent", ""))
 
 
 class VersionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, type-arg, unused-ignore]
@@ -94,7 +111,7 @@ def _guard(behavior: Behavior, method: str) -> Behavior:
 
 
 async def _check_client(method: str, context: Any) -> None:
-    match = _USER_AGENT.search(str(dict(context.invocation_metadata() or ()).get("user-agent", "")))
+    match = _USER_AGENT.search(_client_user_agent(context))
     version = match[1] if match else ""
     own = str(PROTOCOL_VERSION)
     await context.send_initial_metadata(((_KEY, own),))  # A refused client logs the mismatch too.

@@ -148,7 +148,7 @@ class Router:
             feed,
             self.requests,
             planner,
-            partial(views.list_workers_response, self.monitor, self.endpoints),
+            partial(views.list_workers_response, self.monitor, self.endpoints, self.attach.builds),
             PoolAdmin(self.workers, self.monitor, self._replan_waiting),
         )
 

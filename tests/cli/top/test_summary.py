@@ -57,6 +57,20 @@ def test_workers_show_their_state_queue_and_kv_usage() -> None:
     ]
 
 
+def test_each_process_shows_its_build_during_an_upgrade() -> None:
+    builds = {"a": "2+gnew", "b": "2+gnew", "c": "2+gold", "d": ""}
+    statuses = [{"endpoint": {"worker": name, "build": build}, "listed": True} for name, build in builds.items()]
+    workers = summarize_workers(router_pb2.ListWorkersResponse(workers=statuses, lost_ms_ago={"e": 1}), set(), {})
+    fleet = Fleet(readiness="ready", queued=0, workers=workers, builds=[("2+gold", "router"), ("", "ingress")])
+    lines = screen(Overview("r:1", fleet, traffic_error=NO_CATALOG, catalog_build="2+gnew"))
+    assert [line for line in lines if line.startswith("build ")] == [
+        "build 2+gnew: catalog, 2 workers",
+        "build 2+gold: router, 1 worker",
+        "build unknown: ingress, 1 worker",
+    ]
+    assert lines[-5:] == ["c unreachable", "2+gold", "d unreachable", "unknown", "e lost"]
+
+
 def test_a_lost_worker_stays_visible_whether_it_is_listed_gone_or_back() -> None:
     statuses = [
         router_pb2.WorkerStatus(endpoint={"worker": "listed"}, listed=True),

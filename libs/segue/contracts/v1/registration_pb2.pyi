@@ -45,7 +45,7 @@ class Model(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[LayerGroup, _Mapping]]] = ..., chunk_tokens: _Optional[int] = ..., weights_hash: _Optional[str] = ..., variant: _Optional[str] = ..., max_context: _Optional[int] = ..., vocab_size: _Optional[int] = ...) -> None: ...
 
 class Endpoint(_message.Message):
-    __slots__ = ("worker", "epoch", "address", "zone", "family", "models", "capacity_pages", "volume_id", "bundle", "tokenizer", "names", "aliases", "non_preemptible_features", "max_context", "peer_port", "node")
+    __slots__ = ("worker", "epoch", "address", "zone", "family", "models", "capacity_pages", "volume_id", "bundle", "tokenizer", "names", "aliases", "non_preemptible_features", "max_context", "peer_port", "node", "build")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -62,6 +62,7 @@ class Endpoint(_message.Message):
     MAX_CONTEXT_FIELD_NUMBER: _ClassVar[int]
     PEER_PORT_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
+    BUILD_FIELD_NUMBER: _ClassVar[int]
     worker: str
     epoch: int
     address: str
@@ -78,7 +79,8 @@ class Endpoint(_message.Message):
     max_context: int
     peer_port: int
     node: str
-    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., family: _Optional[str] = ..., models: _Optional[_Iterable[str]] = ..., capacity_pages: _Optional[int] = ..., volume_id: _Optional[str] = ..., bundle: _Optional[str] = ..., tokenizer: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., aliases: _Optional[_Iterable[str]] = ..., non_preemptible_features: _Optional[_Iterable[str]] = ..., max_context: _Optional[int] = ..., peer_port: _Optional[int] = ..., node: _Optional[str] = ...) -> None: ...
+    build: str
+    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., family: _Optional[str] = ..., models: _Optional[_Iterable[str]] = ..., capacity_pages: _Optional[int] = ..., volume_id: _Optional[str] = ..., bundle: _Optional[str] = ..., tokenizer: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., aliases: _Optional[_Iterable[str]] = ..., non_preemptible_features: _Optional[_Iterable[str]] = ..., max_context: _Optional[int] = ..., peer_port: _Optional[int] = ..., node: _Optional[str] = ..., build: _Optional[str] = ...) -> None: ...
 
 class RegisterRequest(_message.Message):
     __slots__ = ("endpoint", "models", "names", "epoch")
@@ -193,12 +195,14 @@ class ServedName(_message.Message):
     def __init__(self, name: _Optional[str] = ..., fingerprints: _Optional[_Iterable[str]] = ..., bundles: _Optional[_Iterable[_Union[BundleRef, _Mapping]]] = ..., has_workers: _Optional[bool] = ..., non_preemptible_features: _Optional[_Iterable[str]] = ..., max_context: _Optional[int] = ...) -> None: ...
 
 class ListModelsResponse(_message.Message):
-    __slots__ = ("names", "models")
+    __slots__ = ("names", "models", "build")
     NAMES_FIELD_NUMBER: _ClassVar[int]
     MODELS_FIELD_NUMBER: _ClassVar[int]
+    BUILD_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedCompositeFieldContainer[ServedName]
     models: _containers.RepeatedCompositeFieldContainer[Model]
-    def __init__(self, names: _Optional[_Iterable[_Union[ServedName, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[Model, _Mapping]]] = ...) -> None: ...
+    build: str
+    def __init__(self, names: _Optional[_Iterable[_Union[ServedName, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[Model, _Mapping]]] = ..., build: _Optional[str] = ...) -> None: ...
 
 class Bundle(_message.Message):
     __slots__ = ("files",)

@@ -242,7 +242,7 @@ class WorkerStatus(_message.Message):
     def __init__(self, endpoint: _Optional[_Union[_registration_pb2.Endpoint, _Mapping]] = ..., heartbeat: _Optional[_Union[_worker_pb2.Heartbeat, _Mapping]] = ..., heartbeat_age_ms: _Optional[int] = ..., tunnels: _Optional[int] = ..., resident: _Optional[int] = ..., listed: _Optional[bool] = ..., local_objects: _Optional[int] = ..., suspended: _Optional[bool] = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
-    __slots__ = ("workers", "revision", "waiting", "lost_ms_ago")
+    __slots__ = ("workers", "revision", "waiting", "lost_ms_ago", "build", "ingress_builds")
     class LostMsAgoEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -254,11 +254,15 @@ class ListWorkersResponse(_message.Message):
     REVISION_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     LOST_MS_AGO_FIELD_NUMBER: _ClassVar[int]
+    BUILD_FIELD_NUMBER: _ClassVar[int]
+    INGRESS_BUILDS_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[WorkerStatus]
     revision: int
     waiting: int
     lost_ms_ago: _containers.ScalarMap[str, int]
-    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., revision: _Optional[int] = ..., waiting: _Optional[int] = ..., lost_ms_ago: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    build: str
+    ingress_builds: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., revision: _Optional[int] = ..., waiting: _Optional[int] = ..., lost_ms_ago: _Optional[_Mapping[str, int]] = ..., build: _Optional[str] = ..., ingress_builds: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GetPoolRequest(_message.Message):
     __slots__ = ()

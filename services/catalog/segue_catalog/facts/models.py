@@ -27,6 +27,7 @@ from segue.continuation.layout import OpaqueGroup
 from segue.contracts.v1 import registration_pb2
 from segue.protocol.catalog_facts import Model
 from segue.protocol.wire.convert import from_proto
+from segue.service.version import BUILD
 from segue_catalog.errors import InvalidRequestError, ModelMismatchError, UnknownModelError, UnknownNameError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Delete, Exists, Get, GetPrefix, KeyValue, Put
@@ -224,6 +225,7 @@ class RegisteredModels:
 
         live_contexts = _live_contexts(endpoints)
         response = registration_pb2.ListModelsResponse(models=[_describe_model(kv, live_contexts) for kv in models])
+        response.build = BUILD
         variant_contexts = {model.fingerprint: model.max_context for model in response.models}
         for kv in names:
             name = kv.key.removeprefix(keys.names).decode()

@@ -16,6 +16,7 @@ from segue.protocol.router_messages import CancelRequest, Delivery, ErrorDeliver
 from segue.protocol.wire.codec import AttachCodec
 from segue.protocol.wire.merging import merge_runs
 from segue.service.logs import get_logger
+from segue.service.version import client_build
 from segue.tunnel import (
     Carrier,
     Closed,
@@ -54,10 +55,12 @@ class AttachServer:
 
     Attributes:
         codec: Encodes the messages of all routes, and counts the invalid ones for the metrics.
+        builds: The build of the ingress at the other end of each tunnel, by the tunnel's id.
     """
 
     def __init__(self, registry: Registry, requests: ActiveRequests) -> None:
         self.codec = AttachCodec()
+        self.builds: dict[int, str] = {}
         self._registry = registry
         self._requests = requests
         self._tunnels: dict[int, Tunnel] = {}
@@ -68,6 +71,7 @@ class AttachServer:
         handlers = Handlers(merge=merge_runs, accept=self._on_route_opened, on_tunnel_lost=self._on_tunnel_lost)
         tunnel = Tunnel(carrier, self._registry, Side.ACCEPTING, handlers)
         self._tunnels[tunnel.tunnel_id] = tunnel
+        self.builds[tunnel.tunnel_id] = client_build(context)
         log.info("ingress connected", peer=tunnel.peer)
         if self._draining:
             tunnel.close(CloseReason.SHUTDOWN, "the router is shutting down")
@@ -75,6 +79,7 @@ class AttachServer:
             await serve_tunnel(tunnel, context)
         finally:
             self._tunnels.pop(tunnel.tunnel_id, None)
+            del self.builds[tunnel.tunnel_id]
 
     def drain(self) -> None:
         """Refuse new requests, which ingresses then send to another router, and close each tunnel once it is idle."""

@@ -9,6 +9,7 @@ from segue.continuation.chain import Node as ChainLink
 from segue.contracts.v1 import common_pb2, registration_pb2, router_pb2, worker_pb2
 from segue.protocol.catalog_facts import Endpoint
 from segue.protocol.wire.convert import to_proto
+from segue.service.version import BUILD
 from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.planner import Explanation
 from segue_router.routing.discovery import WorkerRecord
@@ -67,11 +68,15 @@ def _chain_node(node: ChainLink, *, durable: bool) -> router_pb2.ChainNode:
     return router_pb2.ChainNode(hash=node.hash, start=node.start, end=node.end, durable=durable, tail=node.is_tail)
 
 
-def list_workers_response(monitor: WorkerMonitor, endpoint_map: EndpointMap) -> router_pb2.ListWorkersResponse:
+def list_workers_response(
+    monitor: WorkerMonitor, endpoint_map: EndpointMap, ingress_builds: Mapping[int, str]
+) -> router_pb2.ListWorkersResponse:
     """Describe every worker that is registered in the catalog or still connected, sorted by worker id."""
     listed: Mapping[str, Endpoint] = {endpoint.worker: endpoint for endpoint in endpoint_map.endpoints}
     records = {record.worker: record for record in monitor.tracker.records()}
-    response = router_pb2.ListWorkersResponse(revision=endpoint_map.revision)
+    response = router_pb2.ListWorkersResponse(
+        revision=endpoint_map.revision, build=BUILD, ingress_builds=sorted(set(ingress_builds.values()))
+    )
     for name in sorted(listed.keys() | records.keys()):
         response.workers.append(_worker_status(name, listed.get(name), records.get(name), monitor))
     with monitor.lost_at_ms.timer as now_ms:  # This keeps entries from expiring during the loop.

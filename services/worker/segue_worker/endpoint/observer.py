@@ -19,6 +19,7 @@ from segue.protocol.common import Tier
 from segue.protocol.wire.convert import to_proto
 from segue.protocol.worker_messages import Gone, Heartbeat, Load, Pace
 from segue.service.machine import node_id
+from segue.service.version import BUILD
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.endpoint.pace import PaceMeter
 from segue_worker.engines.base import Engine, EngineStats
@@ -87,6 +88,7 @@ class Observer:
             volume_id=self._storage.volume_id,
             peer_port=self._storage.peer_port,
             node=self._node,
+            build=BUILD,
             bundle=self._bundle.digest if self._bundle else "",
             tokenizer=self._machine.tokenizer,
             aliases=self._bundle.aliases if self._bundle else (),

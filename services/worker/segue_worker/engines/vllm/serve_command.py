@@ -34,7 +34,7 @@ log = get_logger(__name__)
 
 # Segue's call format for each of vLLM's parsers. For any other parser, the ingress detects the format from the chat
 # template, and warns if it finds none. vLLM's `glm45` is left out, because it reads two of Segue's formats.
-_CALL_FORMATS: Mapping[str, str] = {
+CALL_FORMATS: Mapping[str, str] = {
     **{name: name for name in get_args(ToolCallParser) if name != "glm45"},
     "llama4_json": "llama3_json",
     "openai": "harmony",
@@ -187,7 +187,7 @@ def _translate(flag: Flag, settings: WorkerSettings) -> dict[str, Any] | None:
             _warn(flag, "Segue always caches prefixes")
             return {}
         case "--tool-call-parser", parser:
-            return {"tool_call_parser": _CALL_FORMATS.get(parser)}
+            return {"tool_call_parser": CALL_FORMATS.get(parser)}
         case "--reasoning-parser", parser:
             if parser not in _REASONING_PARSERS:
                 _warn(flag, "Segue lacks this parser, so reasoning that is not in <think> tags stays in the content")
