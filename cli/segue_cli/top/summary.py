@@ -108,7 +108,10 @@ def _failover_line(request: Request) -> Text:
     began = datetime.fromtimestamp(request.decided_ms / 1_000)
     moves = [f"{each.from_worker or '?'} → {each.to_worker or '?'} ({each.reason})" for each in request.failovers]
     facts = [*moves, f"{request.attempts} attempt{'' if request.attempts == 1 else 's'}"]
-    facts += [f"longest pause {format_duration(request.longest_pause_ms or 0)}", request.outcome]
+    if request.longest_pause_ms is not None:
+        bound = "at least " if request.is_partial else ""
+        facts.append(f"longest pause {bound}{format_duration(request.longest_pause_ms)}")
+    facts.append(request.outcome)
     return Text(f"{began:%X} {request.request_id}: {', '.join(facts)}", "red" if request.error else "yellow")
 
 
