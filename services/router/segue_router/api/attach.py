@@ -7,6 +7,7 @@ it after the final delivery.
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Any, cast
 
@@ -138,7 +139,8 @@ class AttachServer:
             route.close(CloseReason.PROTOCOL, str(error))
             return
         if isinstance(message, CancelRequest):
-            self._requests.cancel(submission_id)
+            # The same frame usually closes the route. Cancelling now would answer an ingress that has stopped reading.
+            asyncio.get_running_loop().call_soon(self._requests.cancel, submission_id)
         else:
             self.codec.counts["out-of-place"] += 1
 

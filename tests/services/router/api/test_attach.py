@@ -45,6 +45,19 @@ async def test_a_cancel_reaches_the_worker_and_is_answered_once() -> None:
         assert harness.metric("requests_total", outcome="cancelled", task_step="none") == 1
 
 
+async def test_a_cancel_that_comes_with_the_routes_close_gets_no_answer() -> None:
+    async with running(MANUAL) as harness:
+        stream = await harness.ingress.submit()
+        job = await harness.worker.next()
+        stream.cancel()  # An ingress sends both in one frame.
+        stream.route.close(CloseReason.CANCELLED)
+        await asyncio.wait_for(job.cancelled.wait(), TIMEOUT_S)
+        job.route.close(CloseReason.DONE)
+        await harness.wait_idle()
+        assert harness.metric("routes_closed_total", peer="ingress", reason="cancelled") == 1
+        assert harness.metric("routes_closed_total", peer="ingress", reason="done") == 0
+
+
 async def test_a_running_request_has_no_task_but_that_of_its_assignment() -> None:
     async with running(MANUAL) as harness:
         before = set(harness.service._background)
