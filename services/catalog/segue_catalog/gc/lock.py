@@ -34,11 +34,6 @@ class CollectionLock:
 
     async def renew(self) -> None:
         """Extend the lock, or take it if it is free. This can raise `EtcdError`."""
-        if self.held.is_set():  # The key lasts as long as its lease.
-            if await self._etcd.extend_lease(self._lease):
-                return
-            self.held.clear()
-
         stored = await self._etcd.get(self._key)
         if stored is None:
             self._lease, _ = await self._etcd.grant_lease(LEASE_TTL_S)
