@@ -289,7 +289,8 @@ class WorkerSettings(ServiceSettings):
         50.0,
         ge=0,
         description="A whole sequence that is computed faster than this is neither stored nor looked up. "
-        "A longer sequence's tail that is computed faster than this is uploaded only during a drain",
+        "A longer sequence's tail that is computed faster than this is uploaded only during a drain. "
+        "Uploads wait up to 2 s while the waiting chunks together are computed faster than this",
     )
     upload_concurrency: Annotated[int | None, TRANSFER] = Field(
         None,
