@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from segue.request_ids import new_response_id
 from segue_ingress.anthropic.conversation import to_conversation
 from segue_ingress.anthropic.request_fields import PromptBody
 from segue_ingress.http.fields import Body, parse_object, validate_body
@@ -18,7 +19,6 @@ from segue_ingress.http.json_limits import measure_json
 from segue_ingress.openai.chat_fields import ChatBody
 from segue_ingress.responses.chat_messages import to_messages
 from segue_ingress.responses.history import _extend
-from segue_ingress.responses.records import new_response_id
 from segue_ingress.responses.request_fields import ResponsesBody
 
 Json = dict[str, Any]
