@@ -98,8 +98,10 @@ class ImageSpan(NamedTuple):
 
 def find_image_spans(tokens: TokenIds) -> list[ImageSpan]:
     """Return the images of a prompt in order. Malformed placeholder ids are skipped, and the engine refuses them."""
-    spans = []
     top_bytes = tokens.data[3::4]  # Each id is four bytes, little-endian. An index here is thus a token position.
+    if top_bytes == bytes(len(top_bytes)):  # A prompt of text alone, for which the search would be slow.
+        return []
+    spans = []
     for match in _SPAN.finditer(top_bytes):
         value = 0
         for token in tokens[match.start() : match.start() + _ENCODING_IDS]:
