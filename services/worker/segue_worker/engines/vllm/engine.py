@@ -27,6 +27,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from segue.continuation import tenancy
@@ -658,14 +659,14 @@ class VllmEngine(Engine):
         return self._jobs.oldest_first(*WAITING_STAGES, JobStage.PREFILLING)
 
 
+@dataclass(frozen=True)
 class _JobsAwaitingGrowth:
     """The assignments that have generated all their reserved tokens. Unlike a set, this costs nothing until asked."""
 
-    def __init__(self, jobs: Mapping[AssignmentId, Job]) -> None:
-        self._jobs = jobs
+    jobs: Mapping[AssignmentId, Job]
 
     def __contains__(self, assignment: object) -> bool:
-        job = self._jobs.get(assignment) if isinstance(assignment, AssignmentId) else None
+        job = self.jobs.get(assignment) if isinstance(assignment, AssignmentId) else None
         return job is not None and job.generated >= job.output_tokens
 
 
