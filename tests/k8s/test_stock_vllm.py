@@ -75,6 +75,13 @@ def test_only_the_server_has_the_gpu_and_only_the_worker_has_segues_secrets() ->
     assert not re.search("SEGUE_|tls|s3", str(server(pod))) and "HF_TOKEN" in environment(server(pod))
 
 
+def test_a_pasted_mirror_also_serves_the_workers_tokenizer() -> None:
+    pod = pod_of({"args": "HF_ENDPOINT=https://hub VLLM_USE_DEEP_GEMM=0 vllm serve Qwen/Qwen3-8B"})
+    variables = environment(pod.containers[0])
+    assert variables["HF_ENDPOINT"] == environment(server(pod))["HF_ENDPOINT"] == "https://hub"
+    assert "VLLM_USE_DEEP_GEMM" not in variables
+
+
 def test_the_guides_example_needs_nothing_more() -> None:
     (example,) = yaml_examples("docs/remote.md")
     rendering = Rendering(render("stock-vllm", yaml.safe_load(example)))
@@ -183,6 +190,19 @@ def test_a_model_in_a_volume_reaches_both_containers() -> None:
     assert mount in server(pod)["volumeMounts"] and mount in pod.containers[0]["volumeMounts"]
 
 
+def test_a_download_folder_is_accepted_if_it_is_in_a_volume_or_unused() -> None:
+    mounts = [{"name": "cache", "mountPath": "/mnt/cache/"}]
+    hub = {"source": "Qwen/Qwen3-8B@main", "volumeMounts": mounts}
+    models = {
+        "mounted": hub | {"args": "HF_HOME=/mnt/cache vllm serve Qwen/Qwen3-8B --download-dir /mnt/cache/weights"},
+        "disk": hub | {"args": "--download-dir /data/weights"},
+        "folder": {"source": "/model", "args": "--download-dir /scratch"},
+    }
+    rendering = Rendering(render("stock-vllm", {"models": models}))
+    folders = [server_flags(rendering.pod(key))["--download-dir"] for key in models]
+    assert folders == ["/mnt/cache/weights", "/data/weights", "/scratch"]
+
+
 def test_data_parallel_ranks_share_the_ram_for_offloading() -> None:
     memory = {"requests": {"memory": "8Gi"}, "limits": {"memory": "10Gi"}}
     pod = pod_of({"args": "-dp 4", "stockVllm": {"offloadGiB": 100}, "resources": memory})
@@ -233,6 +253,8 @@ def test_a_handwritten_sidecar_stays_as_it_is() -> None:
         ({"args": "--hf-overrides '{"}, "close each quotation"),
         ({"args": "cd /a && vllm serve Qwen/Qwen3-8B"}, "after the shell's operator &"),
         ({"args": '--mm-processor-kwargs {"a":1}'}, "a JSON object in single quotes"),
+        ({"args": "--download-dir /database"}, "--download-dir is /database, which is in no volume"),
+        ({"args": "HF_HOME=/mnt/hf vllm serve Qwen/Qwen3-8B"}, "HF_HOME is /mnt/hf, which is in no volume"),
         ({"args": "--tokenizer a/b"}, "settings.tokenizer"),
         ({"args": "--kv-offloading-size 8", "stockVllm": {"offloadGiB": 8}}, "remove one of them"),
         ({"args": "-tp 2", "gpus": 1}, "set `gpus: 2`"),

@@ -47,6 +47,14 @@ Each template takes a map of `root`, the merged `model`, and the `command` that 
     {{- $problems = append $problems (printf "args have a variable in %s, which no shell expands; write out its value" $name) }}
   {{- end }}
 {{- end }}
+{{- /* The server's image is read-only, so a download into a folder of another machine would crash it at every start. */}}
+{{- $volumes := list "/data" "/tmp" }}
+{{- range $model.volumeMounts }}{{ $volumes = append $volumes (trimSuffix "/" .mountPath | regexQuoteMeta) }}{{ end }}
+{{- range $name, $folder := merge (pick $given "--download-dir") (pick $command.env "HF_HOME" "HF_HUB_CACHE") }}
+  {{- if and (hasPrefix "/" $folder) (not (hasPrefix "/" $model.source)) (not (regexMatch (printf "^(%s)(/|$)" (join "|" $volumes)) $folder)) }}
+    {{- $problems = append $problems (printf "%s is %s, which is in no volume; remove it from args, or add it to `volumes` and `volumeMounts`" $name $folder) }}
+  {{- end }}
+{{- end }}
 {{- if and (hasKey $given "--tokenizer") (not $model.settings.tokenizer) }}
   {{- $problems = append $problems "args have --tokenizer, which the worker needs too; mount its tokenizer.json, and name that in settings.tokenizer" }}
 {{- end }}
@@ -154,6 +162,8 @@ segue.stockVllm.containers.
 {{- $_ = set $server "args" (include "segue.stockVllm.args" (dict "model" $model "command" .command) | mustFromJson) }}
 {{- /* The device plugin chooses the GPUs. */}}
 {{- $_ = set $server "env" (omit .command.env "CUDA_VISIBLE_DEVICES") }}
+{{- /* The worker downloads the tokenizer from the same hub. */}}
+{{- $_ = set $model "env" (merge (pick .command.env "HF_ENDPOINT") ($model.env | default dict)) }}
 {{- $template := get .command.given "--chat-template" }}
 {{- if or $model.chatTemplate $model.settings.chat_template }}
 {{- else if regexMatch "[{][{%]" $template }}
