@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, cast
 
@@ -28,7 +29,7 @@ from segue.protocol.worker_messages import (
     SnapshotRequest,
 )
 from segue.service.logs import get_logger
-from segue.supervision import spawn, wait_until_set
+from segue.supervision import wait_until_set
 from segue.tunnel import (
     Carrier,
     Closed,
@@ -36,7 +37,6 @@ from segue.tunnel import (
     Handlers,
     Registry,
     Route,
-    RouteClosedError,
     Side,
     Tunnel,
     TunnelConfig,
@@ -76,7 +76,6 @@ class AttachServer:
         self._heartbeats = heartbeats
         self._config = config or TunnelConfig()
         self._tunnels: dict[Tunnel, str] = {}  # Each with the id of its router.
-        self._readers: set[asyncio.Task[None]] = set()  # One `_read_route` task for each open route.
         self._close_reason: CloseReason | None = None  # Set by the first call of `close`.
         self._needs_watching = asyncio.Event()  # Set while there are assignments, and several routers.
         self._has_no_tunnel = asyncio.Event()
@@ -90,10 +89,6 @@ class AttachServer:
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
-        for reader in self._readers:
-            reader.cancel()
-        if self._readers:
-            await asyncio.wait(self._readers)
         await self.registry.__aexit__(exc_type, error, traceback)
 
     def close(self, *, crashed: bool = False) -> None:
@@ -175,7 +170,7 @@ class AttachServer:
         """Cancel a tunnel's assignments. It stays open, so that a router that was only stalled need not dial again."""
         log.warning("cancelling the requests of a silent router", router=self._tunnels[tunnel], requests=tunnel.routes)
         for route in tuple(tunnel.entry.routes.values()):
-            route.close(CloseReason.RESOURCE_EXHAUSTED, "the router is silent")  # `_read_route` cancels it.
+            route.close(CloseReason.RESOURCE_EXHAUSTED, "the router is silent")  # `_on_route_closed` cancels it.
 
     def _on_tunnel_lost(self, tunnel: Tunnel, closed: Closed) -> None:
         log.info("tunnel closed", peer=tunnel.peer, reason=closed.reason.label, detail=closed.detail)
@@ -218,30 +213,28 @@ class AttachServer:
             return
 
         sink = TunnelSink(route, self.codec, self._heartbeats)
-        reader = spawn(self._read_route(route, offer.assignment, sink), name="route reader")
-        self._readers.add(reader)
-        reader.add_done_callback(self._readers.discard)
+        route.on_payload = partial(self._on_payload, offer.assignment, sink)
+        route.on_closed = partial(self._on_route_closed, offer.assignment, sink)
         self._interpreter.offer(offer, route.tunnel_id, sink)
         if not self._needs_watching.is_set():
             self._update_needs_watching()
 
-    async def _read_route(self, route: Route, assignment: AssignmentId, sink: TunnelSink) -> None:
-        """Handle the messages that follow the offer, until the route closes."""
-        while True:
-            try:
-                message = self.codec.decode(await route.receive())
-            except RouteClosedError as error:
-                # Cancel if the router closed the route, or did not read it in time. After any other close,
-                # either the assignment has ended, or `_on_tunnel_lost` cancels it.
-                if error.closed.by_peer or error.closed.reason is CloseReason.RESOURCE_EXHAUSTED:
-                    self._interpreter.caller_disconnected(assignment, sink)
-                return
-            except WireError as error:
-                log.warning("closing a route after a malformed message", reason=error.reason)
-                self._interpreter.caller_disconnected(assignment, sink)
-                route.close(CloseReason.PROTOCOL, str(error))
-                return
-            if isinstance(message, Cancel):
-                self._interpreter.cancel(message.assignment, message.epoch)
-            else:
-                self.ignored_messages += 1
+    def _on_payload(self, assignment: AssignmentId, sink: TunnelSink, route: Route, payload: bytes) -> None:
+        """Handle a message that follows the offer, which should be a cancellation."""
+        try:
+            message = self.codec.decode(payload)
+        except WireError as error:
+            log.warning("closing a route after a malformed message", reason=error.reason)
+            self._interpreter.caller_disconnected(assignment, sink)
+            route.close(CloseReason.PROTOCOL, str(error))
+            return
+        if isinstance(message, Cancel):
+            self._interpreter.cancel(message.assignment, message.epoch)
+        else:
+            self.ignored_messages += 1
+
+    def _on_route_closed(self, assignment: AssignmentId, sink: TunnelSink, _route: Route, closed: Closed) -> None:
+        # Cancel if the router closed the route, or did not read it in time. After any other close, either the
+        # assignment has ended, or `_on_tunnel_lost` cancels it.
+        if closed.by_peer or closed.reason is CloseReason.RESOURCE_EXHAUSTED:
+            self._interpreter.caller_disconnected(assignment, sink)
