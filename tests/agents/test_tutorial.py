@@ -111,6 +111,6 @@ async def test_the_tutorial_works_word_for_word(checkout: Path) -> None:
         # The SDK is someone else's program, so it gets none of the developer's variables.
         result = await run(agent, {"HOME": str(checkout), "PATH": os.defpath})
         call, reply = result.stdout.splitlines()
-        assert call == "get_weather('Zürich')"
+        assert call == "get_weather('Paris')"
         assert "23 degrees" in reply
         assert f"```text\n{result.stdout}```" in page
