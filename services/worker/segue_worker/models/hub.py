@@ -54,6 +54,7 @@ _MAX_EXPLANATION_CHARS = 500
 log = get_logger(__name__)
 
 _LOOKUP_TIMEOUT_S = 30.0
+_MAX_TIMEOUT_S = 24 * 3_600
 
 
 def open_hub(model: HubModel, cache_dir: Path, wait_s: float, required: set[str], needs_weights: bool) -> Repository:
@@ -91,6 +92,16 @@ def open_hub(model: HubModel, cache_dir: Path, wait_s: float, required: set[str]
     return _HubRepository(model, link, wait_s)
 
 
+def clamp_hub_timeouts() -> None:
+    """Limit the hub client's timeouts to a day, in the whole process.
+
+    Users set them to huge values to mean "no timeout", but httpx2 raises OverflowError above 2**31 ms, or 24 days.
+    No argument of a download overrides the client's environment variables, so this changes the values read from them.
+    """
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, _MAX_TIMEOUT_S)
+    constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, _MAX_TIMEOUT_S)
+
+
 class _HubRepository(Repository):
     """One commit of a hub model. The client renames a file into the folder once it is complete."""
 
@@ -98,6 +109,7 @@ class _HubRepository(Repository):
         self._model = model
         self._link = link
         self._wait_s = wait_s
+        clamp_hub_timeouts()
         info = self._call_with_retries(
             lambda: HfApi().model_info(
                 model.repository, revision=model.revision, timeout=_LOOKUP_TIMEOUT_S, files_metadata=True

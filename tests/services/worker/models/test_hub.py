@@ -60,6 +60,15 @@ async def test_downloads_only_needed_files_and_reports_progress(hub: Hub) -> Non
     assert fractions[-1] == 1
 
 
+async def test_timeouts_too_large_for_a_socket_do_not_fail_a_download(
+    hub: Hub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HF_HUB_ETAG_TIMEOUT", str(10**12))
+    monkeypatch.setenv("HF_HUB_DOWNLOAD_TIMEOUT", str(10**12))
+    folder = await download(hub)
+    assert {name: (folder / name).read_bytes() for name in NEEDED} == NEEDED
+
+
 @pytest.mark.long
 async def test_a_shard_continues_after_a_cut_and_a_server_error(hub: Hub) -> None:
     hub.files["one.safetensors"] = shard("a", size=11 << 20)
