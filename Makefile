@@ -38,7 +38,7 @@ Build
                      Regenerate the gRPC code, docs/settings.md, the chart's files,
                      requirements.lock, or the README's animation.
   setup, clean       Install everything into .venv, or delete the environments and builds, but not .segue.
-Six suites (make test-release runs them all and resumes; ARGS=SUITE runs one), and their targets
+Six suites (make test-release runs all that are stale, or ARGS=SUITE; make test-stale MINUTES=60 runs the stalest)
   ci                 lint, site, test, test-slow
   vllm               test-vllm, test-paper-gpu
   compat             test-clients, test-agents, test-seaweedfs, test-sglang
@@ -49,7 +49,7 @@ endef
 
 .DEFAULT_GOAL := help
 .PHONY: help setup up demo test test-slow test-long test-full $(addprefix test-,$(SERVICES))
-.PHONY: test-newest test-seaweedfs test-clients test-agents test-sglang test-release
+.PHONY: test-newest test-seaweedfs test-clients test-agents test-sglang test-release test-stale
 .PHONY: sim chaos soak lint format protos docs site serve-site recording lock stored-state clean
 
 help:
@@ -157,9 +157,16 @@ test-newest: $(call environment,newest)
 	@.venvs/newest/bin/python -m pip install --upgrade --no-warn-conflicts minio urllib3 uvicorn
 	@$(call run_tests,not vllm)
 
-# Run every step of the six suites that has not passed yet, or the named ones (ARGS="compat chaos").
+RUN_STEPS = $(BIN)/python -m tests.release --context='$(CONTEXT)' --values='$(VALUES)'
+
+# Run every step of the six suites that has not passed on these files, or the named ones (ARGS="compat demo").
 test-release: setup
-	@$(BIN)/python -m tests.release --context='$(CONTEXT)' --values='$(VALUES)' $(ARGS)
+	@$(RUN_STEPS) $(ARGS)
+
+# Run the steps that passed longest ago, as far as they fit into MINUTES.
+test-stale: MINUTES = 60
+test-stale: setup
+	@$(RUN_STEPS) --minutes='$(MINUTES)' $(ARGS)
 
 sim: setup
 	@$(BIN)/python -m tests.simulator $(or $(ARGS),--help)

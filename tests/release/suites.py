@@ -1,4 +1,4 @@
-"""The six suites of a release, in the order in which `make test-release` runs them.
+"""The six suites of a release, in the order in which `make test-release` first runs them.
 
 The runs on the newest dependencies (`make test-newest`, `make test-vllm-newest`) are weekly warnings, and do not decide
 a release. Nor do the targets of the single services, because the suites include their tests and start their images.
@@ -11,17 +11,15 @@ import subprocess
 from dataclasses import dataclass
 from typing import Literal
 
-from tests.cluster.nodes.__main__ import obstacles
-
 _Need = Literal["gpu", "root", "nodes", "cluster"]
 
 
 @dataclass(frozen=True)
 class Step:
-    """One command of a suite. A resumed run skips the steps that have passed.
+    """One command of a suite.
 
     Attributes:
-        name: Identifies the step on the command line, in the table and in the names of its files.
+        name: Identifies the step on the command line, in the table, in the record and in the names of its files.
         command: Runs in the repository's root.
         needs: The hardware or privilege without which the step cannot run.
     """
@@ -37,6 +35,8 @@ class Step:
         if self.needs == "root" and os.geteuid() != 0:
             return "needs root"
         if self.needs == "nodes":
+            from tests.cluster.nodes.__main__ import obstacles  # This takes a second, and few runs need it.
+
             return next((f"lacks {obstacle}" for obstacle in obstacles()), "")
         if self.needs == "cluster" and not context:
             return "no access to a Kubernetes cluster (CONTEXT)"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -10,10 +11,12 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from segue_cli.embedded.polling import poll
-from tests.release.__main__ import COULD_NOT_RUN, FAILED, NOT_RUN, PASSED, judge, load
-from tests.release.suites import SUITES
+from tests.release.__main__ import COULD_NOT_RUN, FAILED, NOT_RUN, PASSED, STALE, judge, load
+from tests.release.record import RECORD, read_passes
+from tests.release.suites import STEPS, SUITES
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import alive, run_command, start_process
 
@@ -24,6 +27,9 @@ SCREEN_LINES = 24
 RUNNER = (sys.executable, "-m", "tests.release")
 # These are the variables that `make test-release ARGS=outer` would set.
 ENV = os.environ | {"PYTHONPATH": str(REPO_ROOT), "MAKEFLAGS": "-- ARGS=outer", "ARGS": "outer"}
+ALL_PASS = ".DEFAULT:\n\ttrue\n"
+# Whether the other steps can run depends on the machine.
+PORTABLE_STEPS = [name for name, step in STEPS.items() if step.needs is None]
 
 
 def git(folder: Path, *arguments: str) -> str:
@@ -36,10 +42,31 @@ def commit(folder: Path, makefile: str) -> str:
     (folder / ".ci").mkdir(exist_ok=True)
     (folder / ".ci/run").write_text("make lint\n")
     (folder / ".gitignore").write_text("reports\n")
+    if not (folder / RECORD).exists():
+        (folder / RECORD).parent.mkdir(parents=True)
+        (folder / RECORD).write_text("{}")
     git(folder, "init", "--quiet")
     git(folder, "add", ".")
     git(folder, "commit", "--message=test")
-    return git(folder, "rev-parse", "--short", "HEAD")
+    return git(folder, "rev-parse", "--short=10", "HEAD")
+
+
+async def run(folder: Path, *arguments: str) -> tuple[int, list[str]]:
+    """Return the runner's exit code, and the portable steps that it ran."""
+    result = await run_command([*RUNNER, *arguments], TIMEOUT_S, env=ENV, cwd=folder)
+    assert "Traceback" not in result.output, result.output
+    names = re.findall(r"^(\S+): (?:passed|failed)", result.stdout, re.MULTILINE)
+    return result.code, [name for name in names if name in PORTABLE_STEPS]
+
+
+def record(folder: Path) -> dict[str, dict[str, object]]:
+    return json.loads((folder / RECORD).read_text())
+
+
+def table(folder: Path) -> dict[str, str]:
+    """Return each step's result in results.md."""
+    rows = [line.split(" | ") for line in (folder / "reports/release/results.md").read_text().splitlines()[2:]]
+    return {row[1]: row[2] for row in rows}
 
 
 def test_make_help_lists_the_suites_and_only_targets_that_exist() -> None:
@@ -51,6 +78,26 @@ def test_make_help_lists_the_suites_and_only_targets_that_exist() -> None:
         assert {step.command[1] for step in steps if step.command[0] == "make"} <= set(listed[suite])
     targets = [target for targets in listed.values() for target in targets]
     subprocess.run(["make", "--dry-run", "CONTEXT=any", *set(targets) - {"test-gpu"}], cwd=REPO_ROOT, check=True)
+
+
+def test_make_test_stale_passes_the_minutes_on() -> None:
+    command = subprocess.check_output(["make", "--dry-run", "test-stale", "MINUTES=7"], cwd=REPO_ROOT, text=True)
+    assert re.search(r"-m tests\.release .*--minutes='7'", command)
+
+
+def test_the_committed_record_is_readable_and_names_only_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(REPO_ROOT)
+    assert read_passes().keys() <= STEPS.keys()
+
+
+def test_the_weekly_workflow_has_every_step_that_a_hosted_runner_can_run() -> None:
+    jobs = yaml.safe_load((REPO_ROOT / ".github/workflows/weekly.yml").read_text())["jobs"]
+    # A job has the name of its step, or a matrix of make's arguments.
+    covered = jobs.keys() & STEPS.keys()
+    for arguments in jobs["test"]["strategy"]["matrix"]["make"]:
+        if arguments.startswith("test-release "):
+            covered.add(arguments.removeprefix("test-release ARGS="))
+    assert covered == {name for name, step in STEPS.items() if step.needs not in ("gpu", "nodes")}
 
 
 @pytest.mark.parametrize(
@@ -73,25 +120,101 @@ def test_a_step_passes_only_if_it_ran_and_exited_with_0(code: int | None, log: s
     assert (judge(code, log).result, judge(code, log).tests) == (result, tests)
 
 
-async def test_a_run_resumes_and_keeps_the_results_of_earlier_commits(tmp_path: Path) -> None:
-    async def run(*arguments: str) -> tuple[int, list[str]]:
-        result = await run_command([*RUNNER, *arguments], TIMEOUT_S, env=ENV, cwd=tmp_path)
-        return result.code, re.findall(r"^(\S+): (?:passed|failed)", result.stdout, re.MULTILINE)
+async def test_only_passes_are_recorded_and_a_run_resumes_before_it_repeats_a_failure(tmp_path: Path) -> None:
+    head = commit(tmp_path, "lint:\n\tfalse\ntest-k8s:\n\ttest $(CONTEXT) = mine\n.DEFAULT:\n\ttest -z '$(ARGS)'\n")
+    assert await run(tmp_path, "ci", "vllm", "test-k8s") == (1, ["ci", "test-vllm", "test-paper-gpu"])
+    assert {name: entry["commit"] for name, entry in record(tmp_path).items()} == {
+        "test-vllm": head,
+        "test-paper-gpu": head,
+    }
+    results = table(tmp_path)
+    assert (results["ci"], results["test-k8s"], results["demo"]) == (FAILED, COULD_NOT_RUN, NOT_RUN)
 
-    makefile = "lint:\n\tfalse\ntest-k8s:\n\ttest $(CONTEXT) = mine\n.DEFAULT:\n\ttest -z '$(ARGS)'\n"
-    first = commit(tmp_path, makefile)
-    assert await run("ci", "vllm", "test-k8s") == (1, ["ci", "test-vllm", "test-paper-gpu"])
-    assert load(tmp_path / "reports/release")["test-k8s"].result == COULD_NOT_RUN
-    assert await run("test-k8s", "--context=mine") == (0, ["test-k8s"])
+    not_run = [name for name in PORTABLE_STEPS if results[name] == NOT_RUN]
+    assert await run(tmp_path, "--context=mine") == (1, [*not_run, "ci"])
+    assert await run(tmp_path, "test-k8s") == (0, [])
+    assert table(tmp_path)["test-k8s"] == PASSED
 
-    second = commit(tmp_path, ".DEFAULT:\n\ttrue\ndemo:\n\ttouch changed\n")
-    code, resumed = await run()
-    assert (code, resumed[0], resumed[-1]) == (0, "test-clients", "ci") and "test-vllm" not in resumed
-    assert await run("test-k8s") == await run() == (0, [])
-    table = (tmp_path / "reports/release/results.md").read_text()
-    commits = {"test-vllm": first, "test-k8s": first, "test-clients": second, "demo": f"{second} (dirty)"}
-    for step, version in commits.items():
-        assert re.search(rf"\| {step} \| passed \|.* {re.escape(version)} \|", table), table
+
+async def test_a_pass_counts_until_a_file_other_than_the_record_changes(tmp_path: Path) -> None:
+    origin = tmp_path / "origin"
+    origin.mkdir()
+    head = commit(origin, ALL_PASS)
+    assert await run(origin) == (0, PORTABLE_STEPS)
+
+    # The record is squashed into the commit that it names, so a clone does not have that commit.
+    git(origin, "commit", "--all", "--amend", "--message=squashed")
+    git(tmp_path, "clone", "--no-local", "origin", "clone")
+    clone = tmp_path / "clone"
+    assert head not in git(clone, "cat-file", "--batch-all-objects", "--batch-check")
+    assert await run(clone) == (0, [])
+    assert table(clone)["demo"] == PASSED
+
+    (clone / RECORD).with_name("suites.txt").touch()
+    assert await run(clone, "--table") == (0, [])
+    assert table(clone)["demo"] == STALE
+    second = commit(clone, ALL_PASS)
+    assert await run(clone, "--table") == (0, [])
+    assert table(clone)["demo"] == STALE
+    code, repeated = await run(clone)
+    assert (code, set(repeated), record(clone)["demo"]["commit"]) == (0, set(PORTABLE_STEPS), second)
+
+
+async def test_a_later_failure_on_the_same_files_outweighs_a_pass(tmp_path: Path) -> None:
+    commit(tmp_path, "demo:\n\tmkdir reports/only-once\n")
+    assert await run(tmp_path, "demo") == (0, ["demo"])
+    assert await run(tmp_path, "demo") == (1, ["demo"])
+    assert table(tmp_path)["demo"] == FAILED
+
+
+@pytest.mark.parametrize(
+    ("before", "during"),
+    [
+        ("echo >> .ci/run", "true"),
+        ("touch untracked", "rm untracked"),
+        ("true", "touch untracked"),
+        ("true", "git rm .ci/run && git -c user.name=test -c user.email=test@example.org commit --message=test"),
+    ],
+)
+async def test_a_pass_on_uncommitted_or_changing_files_is_not_recorded(
+    tmp_path: Path, before: str, during: str
+) -> None:
+    commit(tmp_path, f"demo:\n\t{during}\n")
+    assert (await run_command(["sh", "-c", before], TIMEOUT_S, cwd=tmp_path)).code == 0
+    assert await run(tmp_path, "demo") == (0, ["demo"])
+    assert (record(tmp_path), table(tmp_path)["demo"]) == ({}, STALE)
+
+
+async def test_a_run_without_names_stops_once_it_could_record_nothing(tmp_path: Path) -> None:
+    commit(tmp_path, ALL_PASS + "test-vllm:\n\ttouch leftover\n")
+    assert await run(tmp_path) == (1, ["ci", "test-vllm"])
+    assert record(tmp_path).keys() == {"ci"}
+
+
+async def test_the_minutes_go_to_the_stalest_steps_that_fit(tmp_path: Path) -> None:
+    def old_pass(year: int, hours: int) -> dict[str, object]:
+        date = f"{year}-01-01 00:00:00"
+        return {"commit": "0" * 10, "checkout": "other", "date": date, "duration_s": hours * 3_600, "tests": ""}
+
+    commit(tmp_path, ALL_PASS)
+    passes = dict.fromkeys(STEPS, old_pass(year=2001, hours=2))
+    passes["ci"] = old_pass(year=2003, hours=0)
+    passes["demo"] = old_pass(year=2002, hours=0)
+    del passes["soak-native"]
+    (tmp_path / RECORD).write_text(json.dumps(passes))
+
+    # These minutes are over before the first step could start.
+    assert await run(tmp_path, "--minutes=1e-12") == (0, [])
+    assert await run(tmp_path, "--minutes=60") == (0, ["soak-native", "demo", "ci"])
+    assert record(tmp_path)["test-vllm"] == passes["test-vllm"]
+    assert await run(tmp_path, "--minutes=0") == (2, [])
+
+
+async def test_a_record_with_a_merge_conflict_is_reported_before_any_step_runs(tmp_path: Path) -> None:
+    commit(tmp_path, ALL_PASS)
+    (tmp_path / RECORD).write_text("<<<<<<< HEAD\n")
+    result = await run_command([*RUNNER, "demo"], TIMEOUT_S, env=ENV, cwd=tmp_path)
+    assert (result.code, result.stdout) == (1, "") and f"git checkout HEAD -- {RECORD}" in result.output
 
 
 async def test_an_interrupted_step_cleans_up_and_leaves_no_orphan(tmp_path: Path) -> None:
