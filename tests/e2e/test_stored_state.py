@@ -137,6 +137,11 @@ async def assert_keys_work(deployment: Deployment, old: OldState) -> None:
     revoked = await deployment.http.post(url, json=body, headers={"x-api-key": old.expected["keys"]["bob"]})
     assert revoked.status_code == 401
 
+    if "carol" in old.expected["keys"]:  # In f5b4f2df, a tenant could not be limited to some models.
+        headers = {"x-api-key": old.expected["keys"]["carol"]}
+        models = await deployment.http.get(f"{deployment.cluster.base_url}/models", headers=headers)
+        assert [model["id"] for model in models.raise_for_status().json()["data"]] == ["seeing"]
+
 
 async def assert_responses_are_whole(deployment: Deployment, expected: Json) -> None:
     http = deployment.http

@@ -7,6 +7,6 @@ An archive has the stores' contents and not their folders, so that it suits any 
 
     etcd.json        every key and value in base64, and whether the key had a lease
     bucket/KEY       every object
-    folder/          the rest of the state folder: the SSD tier, the keys file and the secrets, made for this archive
+    folder/          the rest of the state folder: the SSD tier, and keys and certificates made for this archive
     expected.json    what the release itself answered about this state
 """

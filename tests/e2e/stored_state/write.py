@@ -27,11 +27,13 @@ from segue.contracts.v1.background_pb2 import OutputPosition, ReadBackgroundRequ
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.settings import S3Config
 from segue_catalog.etcd.client import EtcdClient
+from segue_cli.api_client import ApiClient
 from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.cluster import Cluster
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import service_spec
 from segue_cli.embedded.state import load_api_key
+from segue_cli.embedded.tls import issue_certificates
 from tests.e2e.support import TIMEOUT_S, deploy_tiny, random_prompt, run_segue
 from tests.support.deployment import Deployment
 from tests.support.output_gate import OutputGate
@@ -84,6 +86,8 @@ class Writer:
         rates = ("--requests-per-minute", "60", "--tokens-per-minute", "100000", "--concurrent-requests", "4")
         await self.segue("keys", "limit", "alice", *rates, "--stored-response-bytes", "1GiB", *file)
         await self.segue("keys", "revoke", "--tenant", "bob", *file)
+        self.expected["keys"]["carol"] = await self.segue("keys", "create", "carol", "--expires", "2099-01-01", *file)
+        await self.segue("keys", "limit", "carol", "--models", "seeing", *file)
         self.expected["tenants"] = json.loads(await self.segue("keys", "list", "--json", *file))
 
         retention = maintenance_pb2.Retention(owner=self.owner("alice"), idle_hours=48, max_age_hours=96)
@@ -96,6 +100,24 @@ class Writer:
         await self.post("/completions", model="tiny", prompt=tokens, max_tokens=1)
         await self.deployment.admin.wait_until_durable(tokens, self.cluster.workers["worker-0"].target)
         self.expected["cached_prompt"] = tokens
+
+    async def store_failover(self) -> None:
+        """Kill the echo worker under a stream, which its next process completes."""
+        worker = self.cluster.workers["worker-1"]
+
+        async def restart_once(deltas: int) -> None:
+            if deltas == 1:
+                worker.child.kill()
+                async with self.cluster.without_worker(worker):
+                    self.gate.open()
+
+        self.gate.hold_at(STORED_TOKENS)
+        api = ApiClient(self.cluster.base_url, "seeing", self.deployment.http)
+        await api.complete(random_prompt(OUTPUT_TOKENS, seed=2)[1:], OUTPUT_TOKENS, {"ignore_eos": True}, restart_once)
+        failovers = decisions_pb2.ListDecisionsRequest(failover=True)
+        async for _ in poll("the failover is recorded"):
+            if (await self.catalog.ListDecisions(failovers, timeout=TIMEOUT_S)).records:
+                break
 
     async def store_finished_responses(self) -> None:
         """Store them on the echo worker, whose lack of a KV cache keeps the archive small."""
@@ -194,7 +216,7 @@ async def read_stores(cluster: Cluster, bucket: AsyncS3Client) -> dict[str, byte
         files |= {f"bucket/{listed.key}": await bucket.read(listed.key) for listed in page}
 
     state = cluster.spec.state
-    for path in [*state.iterdir(), *(state / "workers").rglob("*")]:
+    for path in [*state.iterdir(), *(state / "tls").rglob("*"), *(state / "workers").rglob("*")]:
         if path.is_file() and path.name != "lock":
             files[f"folder/{path.relative_to(state)}"] = path.read_bytes()
 
@@ -208,6 +230,7 @@ async def write_state(scratch: Path) -> dict[str, bytes]:
     state = scratch / "state"
     state.mkdir()
     api_key = load_api_key(state)
+    issue_certificates(state / "tls")  # As `segue up` does for a cluster with keys.
     gate = OutputGate(scratch / "gate")
     gate.open()
     # A date makes the bundles differ from those of later workers, so that the running response needs the stored one.
@@ -215,7 +238,8 @@ async def write_state(scratch: Path) -> dict[str, bytes]:
 
     def spec(service: str, address: Any, settings: dict[str, str], **options: Any) -> ChildSpec:
         if settings.get("worker_id") == "worker-1":
-            return wrap_spec(service_spec(service, address, settings | seeing_echo.SETTINGS, **options), "seeing_echo")
+            child = service_spec(service, address, settings | seeing_echo.SETTINGS, **options)
+            return gate.wrap(wrap_spec(child, "seeing_echo"))
         child = service_spec(service, address, settings, **options)
         if service == "ingress":
             return wrap_spec(child, "distant_deadline")
@@ -233,6 +257,7 @@ async def write_state(scratch: Path) -> dict[str, bytes]:
             writer = Writer(deployment, gate, api_key)
             await writer.store_keys_and_cleanup_rules()
             await writer.store_kv_cache()
+            await writer.store_failover()
             await writer.store_finished_responses()
             await writer.store_running_response(bucket)
             await writer.record_catalog()
