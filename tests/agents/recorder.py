@@ -11,6 +11,8 @@ from typing import Any
 
 import h11
 
+from tests.support.listeners import close_server
+
 
 @dataclass
 class Exchange:
@@ -127,6 +129,8 @@ async def record(target: str) -> AsyncIterator[tuple[str, list[Exchange]]]:
         try:
             yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", exchanges
         finally:
+            await close_server(server)
+            server.abort_clients()
             for task in relays:
                 task.cancel()
             for task in relays:

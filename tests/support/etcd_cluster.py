@@ -24,6 +24,7 @@ from pathlib import Path
 from segue_cli.embedded.children import Child, ChildSpec, Supervisor
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.polling import poll
+from tests.support.listeners import close_server
 
 # Every Raft request names its sender's peer URL. Nothing else tells the members' connections apart on loopback.
 _SENDER_HEADER = re.compile(rb"\r\nX-PeerURLs: http://127\.0\.0\.1:(\d+)", re.IGNORECASE)
@@ -162,7 +163,7 @@ async def etcd_cluster(folder: Path, supervisor: Supervisor, size: int = 3) -> A
         stack.push_async_callback(cluster._close_links)
         for member in cluster.members:
             proxy = await asyncio.start_server(partial(cluster._forward, member), "127.0.0.1", 0)
-            stack.callback(proxy.close)
+            stack.push_async_callback(close_server, proxy)
             member.proxy_port = proxy.sockets[0].getsockname()[1]
         for member in cluster.members:
             member.child = supervisor.spawn(cluster._spec(member))

@@ -1,15 +1,18 @@
 """Each fault of the proxy has the documented effect on a real TCP connection."""
 
 import asyncio
+import gc
+import socket
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.ports import free_ports
 from tests.support.fault_proxy import Direction, FaultProxy
+from tests.support.listeners import close_server
 
 TIMEOUT_S = 60.0
 # How long to wait before concluding that no reply is coming.
@@ -31,9 +34,10 @@ class Echo:
                 await writer.drain()
             self.ends.put_nowait("eof")
             writer.write(b"bye")
-            writer.close()
         except ConnectionResetError:
             self.ends.put_nowait("reset")
+        finally:
+            writer.close()
 
 
 @asynccontextmanager
@@ -44,7 +48,7 @@ async def proxied_echo() -> AsyncIterator[tuple[Echo, FaultProxy]]:
         async with FaultProxy("127.0.0.1", server.sockets[0].getsockname()[1]) as proxy:
             yield echo, proxy
     finally:
-        server.close()
+        await close_server(server)
 
 
 async def exchange(
@@ -227,3 +231,16 @@ async def test_a_dead_target_resets_the_client() -> None:
         async with asyncio.timeout(TIMEOUT_S):
             with pytest.raises(ConnectionResetError):
                 await reader.readexactly(1)
+
+
+@pytest.mark.parametrize("loop_iterations", range(6))
+async def test_a_client_that_connects_while_the_proxy_exits_is_disconnected(loop_iterations: int) -> None:
+    with socket.socket() as client:
+        async with proxied_echo() as (_, proxy):
+            client.connect((proxy.host, proxy.port))
+            for _ in range(loop_iterations):
+                await asyncio.sleep(0)
+        gc.collect()  # The finalizer of an abandoned transport would fail this test, and not a later one.
+        client.setblocking(False)
+        with suppress(ConnectionResetError):
+            assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 1), TIMEOUT_S) == b""

@@ -15,6 +15,7 @@ from typing import Any
 from tokenizers import Tokenizer
 
 from segue_cli.embedded.ports import free_ports
+from tests.support.listeners import close_server
 
 
 def first_tokens(body: dict[str, Any]) -> list[int]:
@@ -112,10 +113,10 @@ class ScriptedServer:
             asyncio.get_running_loop().remove_reader(self._listener)
             self._listener.close()
 
-    def close(self) -> None:
+    async def aclose(self) -> None:
         """Stop listening for good. Unlike `refuse_connections`, this also works on uvloop, which a benchmark uses."""
         if self._server is not None:
-            self._server.close()
+            await close_server(self._server)
 
     def kill(self) -> None:
         self._is_killed = True
@@ -201,4 +202,4 @@ async def listening(server: ScriptedServer, tls: ssl.SSLContext | None = None) -
     try:
         yield server
     finally:
-        server.close()
+        await server.aclose()
