@@ -222,6 +222,7 @@ async def test_every_view_shows_a_failover(tmp_path: Path) -> None:
             assert outcomes == {(request_id, "running"), (request_id, "completed")}
 
 
+@pytest.mark.long
 async def test_open_pages_recover_when_segue_up_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One page is that of `segue up` itself, and the other that of a `segue dashboard` which outlives it."""
     monkeypatch.chdir(tmp_path)

@@ -37,7 +37,7 @@ async def durable_chunks(deployment: Deployment, model: Model, tokens: Sequence[
     return len((await deployment.admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)).entries)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
     reference: ReferenceModel, monkeypatch: pytest.MonkeyPatch, soak: bool
 ) -> None:

@@ -38,7 +38,7 @@ async def wait_until_planned(admin: AdminClient, prompt: list[int], tier: int) -
             return
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_fresh_worker_restores_from_a_peer_and_from_s3(tmp_path: Path) -> None:
     # Each prompt has one source, because nothing is uploaded before the drain. One request fills a worker.
     settings = RELAXED_WORKER_SETTINGS | {"upload": "drain", "max_requests": "1"}
@@ -105,7 +105,7 @@ async def test_a_conversation_is_neither_looked_up_nor_stored_until_it_has_grown
         assert (await read_counts(http, [worker]))["prefilled_tokens"] == len(conversation)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_drain_hands_over_a_short_stream_without_storing_it(tmp_path: Path) -> None:
     # With this limit, the stream stays short however long the handover takes.
     spec = gpu_speed_spec(tmp_path, "8b", "fast", worker_settings={"min_tail_prefill_ms": "60000"})

@@ -219,6 +219,7 @@ async def test_a_false_alarm_cancels_the_prefetch_and_leaves_the_stream_alone(ec
     assert "responds again" in prefetches[-1].attempts[-1].detail
 
 
+@pytest.mark.long
 async def test_a_draining_worker_starts_the_next_turn_of_a_long_conversation_which_then_moves(tmp_path: Path) -> None:
     """The echo engine's costs are fixed and it restores nothing, so the holder is certainly the best place to start."""
     gate = OutputGate(tmp_path / "gate")

@@ -17,7 +17,7 @@ from tests.e2e.test_up import CURL_EXAMPLE, segue_up
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import run_command
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
 
 SOURCE_FOLDERS = ("cli", "libs", "services")
 SOURCE_FILES = ("pyproject.toml", "README.md", "LICENSE")

@@ -65,6 +65,7 @@ def copy_with_other_weights(source: Path, destination: Path) -> Path:
     return destination
 
 
+@pytest.mark.long
 async def test_two_variants_behind_one_name_keep_their_caches_apart(
     tmp_path: Path, reference: ReferenceModel, soak: bool
 ) -> None:

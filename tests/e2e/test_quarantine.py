@@ -281,7 +281,7 @@ class TestTwoEchoWorkers:
         assert site.dead_workers() == [victim]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 class TestSixEchoWorkers:
     LANES = 8
 
@@ -293,7 +293,6 @@ class TestSixEchoWorkers:
         async with run_site(folder, "tiny", engine="echo", workers=6, worker_settings=settings) as site:
             yield site
 
-    @pytest.mark.long
     async def test_streams_that_have_lost_four_workers_use_all_lanes(self, site: Site) -> None:
         """The router may use one worker at a time, so that each kill hits every stream."""
         deployment = site.deployment
@@ -324,8 +323,8 @@ class TestSixEchoWorkers:
         "prompt",
         [
             pytest.param(KILLS_EVERY_10_TOKENS, id="every-ten-tokens"),
-            pytest.param(KILLS_IN_PREFILL, id="prefill", marks=pytest.mark.long),
-            pytest.param(KILLS_AT_TOKEN_20, id="fixed-position", marks=pytest.mark.long),
+            pytest.param(KILLS_IN_PREFILL, id="prefill"),
+            pytest.param(KILLS_AT_TOKEN_20, id="fixed-position"),
         ],
     )
     async def test_a_prompt_that_kills_whole_workers_ends_after_five(self, site: Site, prompt: list[int]) -> None:
@@ -362,6 +361,7 @@ async def assert_named_and_completed(site: Site, worker: WorkerHandle, request: 
 
 
 @pytest.mark.vllm
+@pytest.mark.slow
 async def test_an_innocent_prefill_survives_the_kill_of_the_only_vllm(tmp_path: Path) -> None:
     kill = PrefillKill(tmp_path)
     async with run_vllm_site(tmp_path, kill, workers=1) as site, asyncio.TaskGroup() as tasks:

@@ -63,6 +63,7 @@ async def test_an_adapters_stream_passes_over_a_server_without_it(tmp_path: Path
         assert without_adapter.calls.empty()
 
 
+@pytest.mark.long
 async def test_a_lost_adapter_is_refused_until_it_is_back_and_interrupts_no_other_stream(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

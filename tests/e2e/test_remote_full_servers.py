@@ -72,6 +72,7 @@ class BoundedServer(ScriptedServer):
         self.running = None
 
 
+@pytest.mark.long
 async def test_on_scripted_servers_neither_full_queues_nor_a_restart_fail_a_request(tmp_path: Path) -> None:
     async with two_scripted_servers(tmp_path, BoundedServer) as (front, first, second):
         async with steady_arrivals(front, max_tokens=2) as traffic:

@@ -40,6 +40,7 @@ async def test_streams_resume_on_another_worker(deployment: Deployment, referenc
             )
 
 
+@pytest.mark.long
 async def test_seeded_answers_from_a_large_vocabulary_are_the_same_after_a_kill(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -66,6 +66,7 @@ async def register(stub: Any, endpoint: registration_pb2.Endpoint, epoch: int = 
                 return response
 
 
+@pytest.mark.long
 async def test_router_survives_a_catalog_crash(
     etcd_server: EtcdServer, s3_server: MinioServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -106,6 +106,7 @@ async def pending_workers(deployment: Deployment, tenant: Tenant, *, dry_run: bo
     return [pending.worker for pending in result.pending]
 
 
+@pytest.mark.long
 async def test_a_primary_that_has_missed_a_purge_cannot_bring_the_tenants_copy_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -175,7 +175,7 @@ async def test_crashed_services_restart_and_a_hangup_stops_them_gracefully(tmp_p
     assert "tunnel closed" in before_signal and "tunnel closed" not in after_signal
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_second_cluster_is_refused_and_second_ctrl_c_skips_the_drain() -> None:
     async with segue_up("--workers", "1", "--ingresses", "2") as up:
         port = (await up.wait_for_output(CURL_EXAMPLE))["port"]
@@ -233,14 +233,14 @@ async def test_chat_template_without_a_model_name_is_refused() -> None:
     assert "--chat-template chat.jinja: expected NAME=FILE, where NAME is echo" in result.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_an_invalid_chat_template_stops_the_start(tmp_path: Path) -> None:
     (tmp_path / "chat.jinja").write_text("{% if %}")
     result = await run_command([*UP, "--chat-template", f"echo={tmp_path / 'chat.jinja'}"], TIMEOUT_S)
     assert result.code == 1 and "chat.jinja is unusable: line 1" in "".join(result.stderr.splitlines())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_crash_at_the_first_start_gives_one_error_without_waiting_for_the_workers(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         "import signal, socket, sys\n"
@@ -256,7 +256,7 @@ async def test_a_crash_at_the_first_start_gives_one_error_without_waiting_for_th
     assert "SO_SNDBUF" in log and log.endswith("ingress exited with code 1\n")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_ctrl_c_during_the_start_leaves_no_process() -> None:
     async with segue_up() as up:
         await up.wait_for_output("starting the catalog")

@@ -84,6 +84,7 @@ async def test_a_cluster_is_open_without_keys_and_closed_once_it_has_them(tmp_pa
         assert await up.stop(signal.SIGINT) == 0
 
 
+@pytest.mark.long
 async def test_keys_from_a_config_file_close_the_cluster_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (await run_command([*SEGUE, "keys", "create", "team"], TIMEOUT_S)).code == 0
     (tmp_path / "segue.toml").write_text('[ingress]\nkeys_file = "keys.toml"\n')

@@ -14,7 +14,7 @@ from tests.e2e.support import print_log
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.streams import RecordedStream, record_stream
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 CLIENTS = 24
 
@@ -49,7 +49,7 @@ async def kill_a_busy_worker(deployment: Deployment, killed: list[str]) -> None:
                 return
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
+@pytest.mark.parametrize("seed", range(10))
 async def test_killing_four_of_six_busy_workers_fails_no_request(deployment: Deployment, seed: int) -> None:
     rng = random.Random(seed)
     stop = asyncio.Event()

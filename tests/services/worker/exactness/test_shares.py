@@ -18,6 +18,8 @@ from tests.support.engines import vllm_settings
 from tests.support.polling import until
 from tests.support.random_models import write_random_model
 
+pytestmark = pytest.mark.slow
+
 LANES = 4
 MAX_STEPS = 50
 COMPARED_TOKENS = 120
@@ -25,7 +27,7 @@ COMPARED_TOKENS = 120
 
 @pytest.fixture(
     scope="module",
-    params=[pytest.param("native", marks=pytest.mark.slow), pytest.param("vllm", marks=pytest.mark.vllm)],
+    params=["native", pytest.param("vllm", marks=pytest.mark.vllm)],
 )
 async def worker(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
