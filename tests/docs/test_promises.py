@@ -9,8 +9,7 @@ from tests.docs.test_design import TEST_LINK, TEST_NAME
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import run_command
 
-# Together, the two runs of pytest in .ci/run select these tests.
-IN_CI = "not long and not (vllm and slow)"
+MARKER_OPTION = re.compile(r'-m "([^"]+)"')
 NODE_ID = re.compile(r"^(\S+\.py)::(?:\w+::)?(test_\w+)", re.MULTILINE)
 
 
@@ -24,8 +23,9 @@ async def test_ci_selects_a_case_of_every_listed_test() -> None:
     listed = {(path.removeprefix("../"), name) for name, path in links}
 
     # Marks also come from parameters, fixtures and hooks, so only pytest knows them all.
+    (in_ci,) = MARKER_OPTION.findall((REPO_ROOT / ".ci/run").read_text())
     files = sorted({path for path, _ in listed})
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-m", IN_CI, *files]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-m", in_ci, *files]
     result = await run_command(command, timeout_s=500, cwd=REPO_ROOT)
     assert result.code == 0, result.output
     assert listed - set(NODE_ID.findall(result.stdout)) == set()
