@@ -78,13 +78,12 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.hookimpl(tryfirst=True)  # `-m` must see the marks that this adds.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     from tests.support.engines import VLLM_INSTALLED
-    from tests.support.sampling import outside_sample
+    from tests.support.sampling import mark_matrices
 
     for item in items:
         if item.get_closest_marker("long"):
             item.add_marker(pytest.mark.slow)
-    for item in outside_sample(items):
-        item.add_marker(pytest.mark.slow)
+    mark_matrices(items)
     for item in items:
         if item.get_closest_marker("vllm"):
             item.add_marker(pytest.mark.timeout(900))

@@ -23,7 +23,6 @@ from segue_worker.settings import WorkerSettings
 SECRET = "opensesame"
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("service", "flags"),
     [

@@ -1,33 +1,61 @@
-"""Choose the cases of a large matrix that `make test` runs. CI runs the others with the slow tests."""
+"""Divide the cases of each test that is marked `matrix` between `make test`, CI and `make test-long`.
+
+The division depends only on the cases' names, so it is the same in every process and every run.
+"""
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 
 import pytest
 
 _SAMPLE_FRACTION = 0.25
+_MIN_CASES_IN_CI = 6
 
 
-def outside_sample(items: Iterable[pytest.Item]) -> list[pytest.Item]:
-    """Return all but a quarter of the fast cases of each test that is marked `matrix`.
+def mark_matrices(items: Iterable[pytest.Item]) -> None:
+    """Leave the marks of a quarter of each matrix as they are, and mark the other cases `slow` or `long`.
 
-    The choice depends only on the cases' names, so it is the same in every process and every run. It uses their hashes,
-    because taking every fourth case would always miss the same values of a parameter that has two or four.
+    Of 40 cases, 10 are unchanged and 30 become long. Of 8 cases, 2 are unchanged, 4 become slow and 2 become long.
+    Cases that are already long, or that start vLLM, do not count.
     """
     cases_by_test: dict[str, list[pytest.Item]] = defaultdict(list)
     for item in items:
-        is_fast = not item.get_closest_marker("slow") and not item.get_closest_marker("vllm")
-        if is_fast and item.get_closest_marker("matrix"):
+        marks = {mark.name for mark in item.iter_markers()}
+        if "matrix" in marks and marks.isdisjoint({"long", "vllm"}):
             test, _, _parameters = item.nodeid.partition("[")
             cases_by_test[test].append(item)
 
-    outside = []
     for cases in cases_by_test.values():
-        cases.sort(key=lambda case: blake2b(case.name.encode()).digest())
-        sample_size = math.ceil(len(cases) * _SAMPLE_FRACTION)
-        outside += cases[sample_size:]
-    return outside
+        ranked = _most_varied_first(cases)
+        sample_size = math.ceil(len(ranked) * _SAMPLE_FRACTION)
+        for case in ranked[sample_size:]:
+            case.add_marker(pytest.mark.slow)
+        for case in ranked[max(sample_size, _MIN_CASES_IN_CI) :]:
+            case.add_marker(pytest.mark.long)
+
+
+def _most_varied_first(cases: Sequence[pytest.Item]) -> list[pytest.Item]:
+    """Order the cases so that each has as many parameter values as possible that no earlier case has.
+
+    A hash of the name breaks ties, because the written order would favour the first values of every parameter.
+    """
+    remaining = sorted(cases, key=lambda case: blake2b(case.name.encode()).digest())
+    values = {case: _parameter_ids(case) for case in cases}
+    unseen = set().union(*values.values())
+    ranked = []
+    while unseen:
+        best = max(remaining, key=lambda case: len(values[case] & unseen))
+        remaining.remove(best)
+        ranked.append(best)
+        unseen -= values[best]
+    return ranked + remaining
+
+
+def _parameter_ids(case: pytest.Item) -> set[str]:
+    """Return `{"qwen", "strict"}` for the case `test_calls[qwen-strict]`."""
+    _test, _, parameters = case.name.partition("[")
+    return set(parameters.removesuffix("]").split("-"))

@@ -31,6 +31,7 @@ def replay_digest(seed: int) -> str:
     return hashlib.sha256(repr([replay(trace(60), config) for config in configs]).encode()).hexdigest()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("tiers", [TierSet.LOCAL, TierSet.OBJECT])
 def test_every_prompt_token_is_either_cached_or_computed(policy: str, tiers: TierSet) -> None:

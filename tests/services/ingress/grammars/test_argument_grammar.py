@@ -169,6 +169,7 @@ MISFITS: list[Call] = [
 
 
 # gpt-oss names the recipient after the channel, as the grammar does, but its template writes them in the other order.
+@pytest.mark.matrix
 @pytest.mark.slow
 @pytest.mark.parametrize("family", sorted(FAMILIES.keys() - {"gpt_oss"}))
 def test_the_grammar_allows_what_the_template_writes(family: str) -> None:

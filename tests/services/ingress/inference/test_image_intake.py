@@ -269,7 +269,7 @@ async def test_a_stored_response_continues_under_the_next_requests_salt_with_its
         assert served.images == [picture.image]
 
 
-@pytest.mark.matrix
+@pytest.mark.slow
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("reason", ["damaged", "aspect ratio", "fetches nothing", "only text (why)"])
 async def test_a_bad_image_never_ends_a_conversation(served: Served, api: str, reason: str) -> None:

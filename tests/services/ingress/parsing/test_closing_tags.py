@@ -82,7 +82,6 @@ def assert_no_slip_changes(name: str, calls: list[Call]) -> None:
             assert repaired(arguments) in (original, None), slipped
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("name", CALL_FORMATS)
 def test_no_slip_changes_an_ordinary_call(name: str) -> None:
     assert_no_slip_changes(name, [WRITE, LS])

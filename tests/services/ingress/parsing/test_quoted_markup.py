@@ -53,7 +53,6 @@ def plain(text: str) -> str:
     return text.replace("«", "").replace("»", "")
 
 
-@pytest.mark.matrix
 @each_format
 @pytest.mark.parametrize(
     "frame",

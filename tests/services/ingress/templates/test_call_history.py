@@ -179,6 +179,7 @@ def without_padding(text: str) -> str:
     return re.sub(r"</?(ifm\|)?think(_faster|:opensource)?>|\s", "", text)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", [pytest.param(n, marks=() if n == "inkling" else pytest.mark.slow) for n in FAMILIES])
 async def test_a_message_with_only_calls_continues_the_models_output_in_every_api(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -170,6 +170,7 @@ def test_the_format_is_detected_and_no_history_loses_text(name: str) -> None:
     assert_renders_histories(model)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "template",
     [

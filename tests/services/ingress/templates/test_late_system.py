@@ -26,10 +26,11 @@ FAMILY_TEMPLATES = {f"{name} family": family.template for name, family in MODELS
 OTHER_TEMPLATES = [name for name in ALL_TEMPLATES if name not in (*FAMILY_TEMPLATES.values(), "llava_next")]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "template",
     [
-        *(pytest.param(template, id=name, marks=pytest.mark.matrix) for name, template in FAMILY_TEMPLATES.items()),
+        *(pytest.param(template, id=name) for name, template in FAMILY_TEMPLATES.items()),
         *(pytest.param(name, marks=pytest.mark.slow) for name in OTHER_TEMPLATES),
     ],
 )

@@ -113,6 +113,7 @@ class Replica:
         return await build_chat_prompt(self.model, self.cache, scope, Conversation(list(messages), tools))
 
 
+@pytest.mark.matrix
 @pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 @settings(max_examples=8, deadline=None)

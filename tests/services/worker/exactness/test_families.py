@@ -23,6 +23,7 @@ def assert_matches(pair: ModelPair, turn: Turn) -> None:
     torch.testing.assert_close(torch.tensor([item.logprob for item in turn.logprobs]), best.values, atol=1e-4, rtol=0)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", TOY_MODELS)
 async def test_cold_cached_and_restored(stores, tmp_path, name: str) -> None:
     pair = ModelPair.load(write_toy_model(tmp_path, name))
@@ -57,6 +58,7 @@ async def test_an_all_windowed_model_is_stored_when_prefill_outruns_checkpoints(
     assert_matches(pair, restored)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", TOY_MODELS)
 async def test_a_conversation_that_began_too_short_to_store_is_restored_whole(stores, tmp_path, name: str) -> None:
     pair = ModelPair.load(write_toy_model(tmp_path, name))

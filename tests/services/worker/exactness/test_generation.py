@@ -96,6 +96,7 @@ async def test_concurrent_branches_share_a_prefix(folder, prompts, text, assert_
     await assert_exact(turns)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", SAMPLING)
 async def test_sampled_and_resumed_streams(name: str, folder, prompts, assert_exact, soak: bool) -> None:
     fields = {"sampling": SAMPLING[name], "stop_token_ids": (1,) if SAMPLING[name].grammar else ()}

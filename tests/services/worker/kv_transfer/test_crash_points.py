@@ -61,6 +61,7 @@ def verify_records(chunks, bucket, folder) -> tuple[int, int]:
     return len(receipts), len(on_ssd)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("operation", "call", "when", "occurrence"), CRASH_POINTS)
 async def test_a_crash_leaves_consistent_records_and_a_restart_finishes_the_work(
     catalog, model, s3, bucket, tmp_path, start_worker, run_child, operation, call, when, occurrence

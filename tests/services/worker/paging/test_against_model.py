@@ -109,6 +109,7 @@ def random_prompt(rng: random.Random) -> list[int]:
     return ([1] * 300 + [2 + variant] * 120 + [9 + variant, 10 + variant] * 150)[:length]
 
 
+@pytest.mark.matrix
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_the_pool_agrees_with_the_model(seed: int) -> None:

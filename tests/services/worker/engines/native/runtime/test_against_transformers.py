@@ -17,6 +17,7 @@ from tests.services.worker.engines.native.harness import PAGE, Harness, ModelPai
 TOLERANCE = 1e-4
 
 
+@pytest.mark.matrix
 @pytest.mark.slow
 @pytest.mark.parametrize("family", ["tiny", "llama", "qwen3"])
 @pytest.mark.parametrize("length", [1, 15, 16, 17, 63, 64, 65, 600])
