@@ -16,7 +16,6 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeEl
 from segue.secrets.definitions import KEYS_FILE
 from segue.service.settings_loader import SettingsError, given_values
 from segue_cli.connection import EXIT_INTERRUPTED, NO_API_KEY, Target, console
-from segue_cli.dashboard.link import lasting_link
 from segue_cli.discovery import LocalCluster, announce
 from segue_cli.embedded import ready_message
 from segue_cli.embedded.children import ChildFailedError
@@ -149,9 +148,9 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs, api_key: str | None, *, p
             logs.starting = False  # From now on, the processes' fatal errors are shown on the terminal as well.
             router = Target(cluster.router_target, operator_transport(spec.tls_dir))
             catalog = Target(cluster.catalog_target, operator_transport(spec.tls_dir))
-            link = lasting_link(spec.state)
-            dashboard = serve_dashboard(router, catalog, cluster.base_url, api_key=api_key or NO_API_KEY, link=link)
-            dashboard_link = await dashboard_stack.enter_async_context(dashboard)
+            dashboard = await dashboard_stack.enter_async_context(
+                serve_dashboard(router, catalog, cluster.base_url, api_key=api_key or NO_API_KEY, state=spec.state)
+            )
             stranded_warning = await stranded_note(cluster)
 
         addresses = LocalCluster(
@@ -166,7 +165,7 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs, api_key: str | None, *, p
             tls_dir=spec.tls_dir,
             other_routers=cluster.router_targets[1:],
         )
-        message = ready_message.compose(cluster, dashboard_link, logs.folder, api_key, public=public)
+        message = ready_message.compose(cluster, dashboard.link, logs.folder, api_key, public=public)
         with announce(addresses):
             print(message + stranded_warning, flush=True)
             await stop_signals.serve_until_signal()

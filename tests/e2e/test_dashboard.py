@@ -240,6 +240,7 @@ async def test_open_pages_recover_when_segue_up_restarts(tmp_path: Path, monkeyp
         await expect(pages[1].locator("#workers")).to_have_text("The router cannot be reached.")
 
         async with segue_up("--workers", "1") as up:
+            await expect(pages[0]).to_have_url((await up.wait_for_output(r"dashboard +(\S+)"))[1])
             for page in pages:
                 await expect(page.locator("#figures")).to_contain_text("1 of 1")
                 await expect(page.locator("#problems")).to_be_hidden()

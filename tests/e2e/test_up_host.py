@@ -82,7 +82,7 @@ async def test_another_machine_reaches_only_the_api_and_only_with_the_key(
             assert "invalid_api_key" in await run(client, *request)
 
             ports = await listening_ports(server)
-            # Two for each service and for etcd, and one each for the worker's peers, MinIO and the dashboard.
+            # Two for each service, etcd and the dashboard, and one each for the worker's peers and MinIO.
             assert len(ports) >= 13
             assert (await run(client, sys.executable, "-c", PRINT_OPEN_PORTS, *ports)).split() == ["8000"]
 

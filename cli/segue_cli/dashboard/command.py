@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from dataclasses import replace
 from typing import Annotated
 from urllib.parse import urlsplit
 
@@ -16,7 +15,6 @@ import typer
 
 from segue.supervision import wait_until_set
 from segue_cli.connection import NO_API_KEY, Connection, Target, fail, run_async
-from segue_cli.dashboard.link import Link
 from segue_cli.discovery import LocalCluster, running_clusters
 from segue_cli.embedded.ports import PortTakenError, port_is_free
 from segue_cli.embedded.tls import operator_transport
@@ -54,18 +52,15 @@ def dashboard(cluster: Connection, port: Port = 0) -> None:
         for signum in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(signum, stop.set)
 
-        link = Link(port)
-        async with serve_dashboard(router, catalog, url, api_key=api_key, link=link) as address:
-            print(f"The dashboard is at {address}\nCtrl-C stops it.", flush=True)
+        async with serve_dashboard(router, catalog, url, api_key=api_key, port=port) as served:
+            print(f"The dashboard is at {served.link}\nCtrl-C stops it.", flush=True)
             restarted = await _wait_for_restart(local, stop)
 
-        # A restarted `segue up` has new ports and certificates. The page keeps its link.
-        link = replace(link, port=urlsplit(address).port or port)
-        while restarted is not None:
-            transport = operator_transport(restarted.tls_dir)
-            targets = Target(restarted.router, transport), Target(restarted.catalog, transport)
-            key = given_key or restarted.api_key or NO_API_KEY
-            async with serve_dashboard(*targets, restarted.api_url, api_key=key, link=link):
+            # A restarted `segue up` has new ports and certificates. The page keeps its link.
+            while restarted is not None:
+                transport = operator_transport(restarted.tls_dir)
+                targets = Target(restarted.router, transport), Target(restarted.catalog, transport)
+                await served.connect(*targets, restarted.api_url, given_key or restarted.api_key or NO_API_KEY)
                 restarted = await _wait_for_restart(restarted, stop)
 
     run_async(serve())

@@ -59,9 +59,9 @@ def cluster() -> Cluster:
 async def page(cluster: Cluster) -> AsyncIterator[Page]:
     cluster.is_responsive.set()
     with patch.multiple(ClusterReader, overview=cluster.overview, decisions=cluster.decisions):
-        async with serve_dashboard(Target("127.0.0.1:1"), None, None) as link, open_page() as page:
+        async with serve_dashboard(Target("127.0.0.1:1"), None, None) as served, open_page() as page:
             await page.route("**/api/models", lambda route: route.fulfill(json=MODELS))
-            await page.goto(link)
+            await page.goto(served.link)
             await expect(page.locator("#requests")).to_contain_text("No requests yet")
             yield page
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
 import tomllib
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
@@ -14,7 +13,6 @@ from typer.testing import CliRunner
 
 from segue_cli.__main__ import app
 from segue_cli.connection import Target
-from segue_cli.dashboard.link import Link
 from segue_cli.dashboard.server import serve_dashboard
 from tests.support.paths import REPO_ROOT
 
@@ -24,8 +22,8 @@ NOWHERE = "127.0.0.1:1"
 @asynccontextmanager
 async def dashboard(api_url: str | None = None) -> AsyncIterator[httpx2.AsyncClient]:
     """Serve the dashboard of an unreachable cluster, and yield a client that has the token."""
-    async with serve_dashboard(Target(NOWHERE), Target(NOWHERE), api_url, api_key="secret") as link:
-        url, token = link.split("#")
+    async with serve_dashboard(Target(NOWHERE), Target(NOWHERE), api_url, api_key="secret") as served:
+        url, token = served.link.split("#")
         assert url.startswith("http://127.0.0.1:")
         async with httpx2.AsyncClient(base_url=url, headers={"x-token": token}, trust_env=False, timeout=60) as http:
             yield http
@@ -40,6 +38,7 @@ async def test_only_the_users_own_page_is_served() -> None:
             ("/api/overview", {"origin": "http://127.0.0.1:1"}),
             ("/api/overview", {"origin": "null"}),
             ("/api/overview", {"x-token": ""}),
+            ("/api/recovery", {"x-token": ""}),
             ("/%61pi/overview", {"x-token": "guess"}),
         ]:
             assert (await http.get(path, headers=headers)).status_code == 403, headers
@@ -48,16 +47,13 @@ async def test_only_the_users_own_page_is_served() -> None:
         assert page.is_success and "default-src 'self'" in page.headers["content-security-policy"]
 
 
-async def test_the_header_that_a_page_sends_is_worthless_after_a_restart() -> None:
-    link = Link()
-    headers = []
-    async with httpx2.AsyncClient(trust_env=False, timeout=60) as http:
-        for expected in ([200], [403, 200]):
-            async with serve_dashboard(Target(NOWHERE), None, None, link=link) as address:
-                url = address.split("#")[0] + "api/overview"
-                nonce = (await http.get(url)).headers["x-nonce"]
-                headers.append({"x-token": hmac.digest(link.token.encode(), nonce.encode(), "sha256").hex()})
-                assert [(await http.get(url, headers=each)).status_code for each in headers] == expected
+async def test_a_switch_to_another_cluster_keeps_the_link() -> None:
+    async with serve_dashboard(Target(NOWHERE), None, None) as served:
+        url, token = served.link.split("#")
+        async with httpx2.AsyncClient(base_url=url, headers={"x-token": token}, trust_env=False, timeout=60) as http:
+            for address in ("localhost:1", NOWHERE):
+                await served.connect(Target(address), None, None, "secret")
+                assert (await http.get("/api/overview")).json()["fleet_error"].startswith(f"router at {address}")
 
 
 async def test_errors_name_the_unreachable_service() -> None:

@@ -26,37 +26,18 @@ export const bounded = (request, text) => (request.is_partial && text !== "–" 
 const READ_TIMEOUT_MS = 30_000;
 const NO_ANSWER =
   "The dashboard's server does not answer. This page recovers when `segue up` runs again with the same state folder. " +
-  "If it prints another link, or you restart `segue dashboard`, open the new link.";
-
-let nonce = ""; // The server's latest `x-nonce`.
-
-/** Return the proof that this page has the token, with which the printed link ends. server.py explains it. */
-async function sign(text) {
-  const encode = (value) => new TextEncoder().encode(value);
-  const token = location.hash.slice(1);
-  if (!token) return "";
-  const key = await crypto.subtle.importKey("raw", encode(token), { name: "HMAC", hash: "SHA-256" }, false, ["sign"]);
-  const signature = new Uint8Array(await crypto.subtle.sign("HMAC", key, encode(text)));
-  return Array.from(signature, (byte) => byte.toString(16).padStart(2, "0")).join("");
-}
+  "If it does not, or you restart `segue dashboard`, open the new link.";
 
 /**
  * Call the dashboard's server. A failure throws an Error with a readable message and the HTTP `status`.
  * A call without a `signal` has a timeout.
  */
 export async function call(path, { headers, signal = AbortSignal.timeout(READ_TIMEOUT_MS), ...options } = {}) {
-  const send = async (signed) => {
-    const token = await sign(signed);
-    const request = new Request(`api/${path}`, { ...options, signal, headers: { ...headers, "x-token": token } });
-    return fetch(request).catch(() => {
-      throw new Error(NO_ANSWER);
-    });
-  };
-  const signed = nonce;
-  let response = await send(signed);
-  nonce = response.headers.get("x-nonce") ?? nonce;
-  if (response.status === 403 && nonce !== signed) response = await send(nonce);
-
+  const token = location.hash.slice(1);
+  const request = new Request(`api/${path}`, { ...options, signal, headers: { ...headers, "x-token": token } });
+  const response = await fetch(request).catch(() => {
+    throw new Error(NO_ANSWER);
+  });
   if (response.ok) return response;
   const body = await response.json().catch(() => null);
   const message = body?.error?.message ?? `The server answered with status ${response.status}.`;

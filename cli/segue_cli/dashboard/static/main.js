@@ -7,6 +7,7 @@ import {
   SOURCES, badge, bar, byId, call, clock, count, duration, empty, html, legend, percent, problem, sleep, sum, table,
 } from "./common.js";
 import { markChosen } from "./decision.js";
+import { followRestarts } from "./recovery.js";
 import { failovers, requests } from "./requests.js";
 import { ttftChart } from "./ttft_chart.js";
 
@@ -125,6 +126,7 @@ function markIfStale() {
 }
 
 startChat();
+followRestarts();
 setInterval(markIfStale, REFRESH_MS);
 while (true) {
   try {
