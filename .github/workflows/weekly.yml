@@ -27,6 +27,8 @@ jobs:
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
       - uses: actions/checkout@v5
         with:
+          # The rolling upgrade's test takes the previous release from the history.
+          fetch-depth: 0
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
