@@ -21,7 +21,7 @@ jobs:
   # buildah cannot mount its layers inside a job's container.
   test-images:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 270
     steps:
       - name: Make room for the images
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
