@@ -194,6 +194,10 @@ def limit(
     models: Annotated[
         list[str] | None, typer.Option(metavar="NAME,...|all", help="The only models that the tenant may use.")
     ] = None,
+    memory_only: Annotated[
+        bool | None,
+        typer.Option("--memory-only/--no-memory-only", help="Keep its prompts off disks and out of the bucket."),
+    ] = None,
 ) -> None:
     """Set a tenant's limits. Rates are per ingress replica. An omitted limit is unchanged, and `none` removes one."""
     options = {
@@ -206,10 +210,12 @@ def limit(
         changes["stored_response_bytes"] = _parse_size(stored_response_bytes)
     if models:
         changes["models"] = _parse_models(",".join(models))
+    if memory_only is not None:
+        changes["memory_only"] = memory_only
     if not changes:
         fail(
             "give --requests-per-minute, --tokens-per-minute, --concurrent-requests, "
-            "--stored-response-bytes or --models"
+            "--stored-response-bytes, --models or --memory-only"
         )
     store = cluster.keys()
 
@@ -222,10 +228,16 @@ def limit(
     limits = store.edit(set_limits)
     texts = _format_limits(limits)
     model_names = texts.pop("models")
+    if limits.memory_only:
+        del texts["stored_response_bytes"]
     summary = ", ".join(f"{text} {name.replace('_', ' ')}" for name, text in texts.items())
     _report(f"Limits of {tenant}: {summary}.")
     if models:
         _report(f"Models of {tenant}: {model_names}.")
+    if memory_only:
+        _report(f"{tenant} is memory-only. What it has stored before stays until you run `segue cache purge`.")
+    elif memory_only is False:
+        _report(f"{tenant} is not memory-only, so its prompts are stored on disks and in the bucket.")
     _report(store.delay_note)
 
 
@@ -328,9 +340,12 @@ def _format_limits(limits: Limits) -> dict[str, str]:
     counts = asdict(limits)
     models = counts.pop("models")
     size = counts.pop("stored_response_bytes")
+    storage = "default" if size is None else ByteSize(size).human_readable()
+    if counts.pop("memory_only"):
+        storage = "memory-only"
     return {
         **{name: "unlimited" if value is None else f"{value:,}" for name, value in counts.items()},
-        "stored_response_bytes": "default" if size is None else ByteSize(size).human_readable(),
+        "stored_response_bytes": storage,
         "models": "all" if models is None else ",".join(models) or "none",
     }
 

@@ -153,6 +153,8 @@ def _render(draft: Draft, previous_text: str, *, as_json: bool) -> str:
         content["keys"][DIGEST_PREFIX + digest] = entry
     for tenant, limits in draft.limits.items():
         values = {name: value for name, value in asdict(limits).items() if value is not None}
+        if not limits.memory_only:
+            del values["memory_only"]  # An older ingress would refuse the file.
         if limits.models is not None:
             values["models"] = list(limits.models)
         if values:

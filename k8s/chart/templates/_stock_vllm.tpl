@@ -90,6 +90,13 @@ Each template takes a map of `root`, the merged `model`, and the `command` that 
 {{- if hasKey $given "--enable-force-include-usage" }}
   {{- $_ := set $adopted "enable_force_include_usage" true }}
 {{- end }}
+{{- /* With one of these flags, the server may store KV cache or log prompts. vLLM accepts the beginning of a name. */}}
+{{- $_ := set $adopted "engine_memory_only" true }}
+{{- range $name := keys $given }}
+  {{- range list "--kv-transfer-config" "--kv-offloading-backend" "--ec-transfer-config" "--kv-events-config" "--enable-log-requests" "--enable-log-outputs" }}
+    {{- if hasPrefix $name . }}{{ $_ := unset $adopted "engine_memory_only" }}{{ end }}
+  {{- end }}
+{{- end }}
 {{- $settings := deepCopy $model.settings }}
 {{- range $name, $value := $adopted }}
   {{- if kindIs "invalid" (index $settings $name) }}{{ $_ := set $settings $name $value }}{{ end }}

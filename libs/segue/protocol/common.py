@@ -217,6 +217,7 @@ class GenerationRequest:
         refused_by: The workers that have refused to continue this stream. Only routers set this.
         cache_salt: The digest of the client's `cache_salt`, or empty if it sent none.
         has_other_tenants: The ingress has keys for further tenants.
+        memory_only: Its tokens and KV cache must reach no disk and no bucket.
     """
 
     request_id: str
@@ -243,6 +244,7 @@ class GenerationRequest:
     cache_salt: str = field(default="", repr=False)
     task_step: TaskStep = TaskStep.UNSPECIFIED
     has_other_tenants: bool = False
+    memory_only: bool = False
 
     def __post_init__(self) -> None:
         if type(self.tokens) is not TokenIds:
@@ -301,8 +303,13 @@ class GenerationRequest:
 
         Purges, budgets and the quarantine must use `tenant_salt` instead, because a client can vary this value at will.
 
+        A `memory_only` request has a chain of its own. A chunk therefore belongs only to such requests or only to
+        others, and no request or older worker can store it on behalf of another.
+
         Frozen (stored caches depend on it): the formula.
         """
+        if self.memory_only:
+            return blake2b(f"{self.tenant_salt} {self.cache_salt} memory only".encode(), digest_size=32).hexdigest()
         if not self.cache_salt:
             return self.tenant_salt
         return blake2b(f"{self.tenant_salt} {self.cache_salt}".encode(), digest_size=32).hexdigest()

@@ -293,6 +293,7 @@ class Heartbeat:
         allows_overtaking: Its engine follows `GenerationRequest.overtakes`.
         lacks_isolation: It fails a request that `needs_isolation`, because its server's cache ignores salts.
         server_offloads: Its server offloads KV cache, and may thus load prefixes that `resident` does not list.
+        serves_memory_only: It runs requests that are `memory_only`.
     """
 
     worker: str
@@ -328,6 +329,7 @@ class Heartbeat:
     lacks_isolation: bool = False
     prefill_pace: Pace = Pace()  # Of steps with a prefill. Its `step_ms` is their time per prompt token.
     server_offloads: bool = False
+    serves_memory_only: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -186,6 +186,11 @@ class WorkerSettings(ServiceSettings):
         description="Serve several tenants and cache salts even if the server's cache ignores salts, "
         "which lets a client confirm another's prompt",
     )
+    engine_memory_only: Annotated[bool, REMOTE] = Field(
+        False,
+        description="Declare that the server keeps neither KV cache nor prompts on a disk or in an external store, "
+        "so that the worker serves memory-only tenants",
+    )
     mm_processor_kwargs: Annotated[str, REMOTE] = Field(
         "",
         max_length=1 << 16,

@@ -230,3 +230,18 @@ def test_an_existing_key_is_added_as_its_digest() -> None:
         refused = CliRunner().invoke(app, "add bob", input=text)
         assert refused.exit_code == 1 and message in refused.stderr
     assert load() == before and list(before.expiries) == [key_digest(key)]
+
+
+def test_memory_only_outlasts_other_edits_and_leaves_no_entry_when_it_is_removed() -> None:
+    keys("create alice")
+    keys("limit alice --memory-only")
+    keys("limit alice --requests-per-minute 5")
+    keys("revoke --tenant alice")
+    key = keys("create alice")
+    assert Tenants(bytes(32), FILE).authenticate(f"Bearer {key}").memory_only
+    assert "memory-only" in keys("list")
+    assert json.loads(keys("list --json"))[0]["memory_only"] is True
+
+    keys("limit alice --no-memory-only")
+    assert load().limits["alice"] == Limits(requests_per_minute=5)
+    assert "memory_only" not in FILE.read_text()  # An older ingress would refuse the file.

@@ -140,7 +140,7 @@ class TraceContext(_message.Message):
     def __init__(self, traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ...) -> None: ...
 
 class GenerationRequest(_message.Message):
-    __slots__ = ("request_id", "tenant", "tenant_salt", "model", "tokens", "output_start", "max_new_tokens", "sampling", "stop_token_ids", "choice_index", "deadline_ms", "priority", "trace", "preferred_worker", "interrupted", "tokenizer", "non_preemptible", "age_ms", "prefetch", "weights_hash", "refused_by", "cache_salt", "task_step", "has_other_tenants")
+    __slots__ = ("request_id", "tenant", "tenant_salt", "model", "tokens", "output_start", "max_new_tokens", "sampling", "stop_token_ids", "choice_index", "deadline_ms", "priority", "trace", "preferred_worker", "interrupted", "tokenizer", "non_preemptible", "age_ms", "prefetch", "weights_hash", "refused_by", "cache_salt", "task_step", "has_other_tenants", "memory_only")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     TENANT_SALT_FIELD_NUMBER: _ClassVar[int]
@@ -165,6 +165,7 @@ class GenerationRequest(_message.Message):
     CACHE_SALT_FIELD_NUMBER: _ClassVar[int]
     TASK_STEP_FIELD_NUMBER: _ClassVar[int]
     HAS_OTHER_TENANTS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_ONLY_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     tenant: str
     tenant_salt: str
@@ -189,7 +190,8 @@ class GenerationRequest(_message.Message):
     cache_salt: str
     task_step: TaskStep
     has_other_tenants: bool
-    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., model: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., output_start: _Optional[int] = ..., max_new_tokens: _Optional[int] = ..., sampling: _Optional[_Union[Sampling, _Mapping]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., choice_index: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., preferred_worker: _Optional[str] = ..., interrupted: _Optional[bool] = ..., tokenizer: _Optional[str] = ..., non_preemptible: _Optional[bool] = ..., age_ms: _Optional[int] = ..., prefetch: _Optional[bool] = ..., weights_hash: _Optional[str] = ..., refused_by: _Optional[_Iterable[str]] = ..., cache_salt: _Optional[str] = ..., task_step: _Optional[_Union[TaskStep, str]] = ..., has_other_tenants: _Optional[bool] = ...) -> None: ...
+    memory_only: bool
+    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., model: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., output_start: _Optional[int] = ..., max_new_tokens: _Optional[int] = ..., sampling: _Optional[_Union[Sampling, _Mapping]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., choice_index: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., preferred_worker: _Optional[str] = ..., interrupted: _Optional[bool] = ..., tokenizer: _Optional[str] = ..., non_preemptible: _Optional[bool] = ..., age_ms: _Optional[int] = ..., prefetch: _Optional[bool] = ..., weights_hash: _Optional[str] = ..., refused_by: _Optional[_Iterable[str]] = ..., cache_salt: _Optional[str] = ..., task_step: _Optional[_Union[TaskStep, str]] = ..., has_other_tenants: _Optional[bool] = ..., memory_only: _Optional[bool] = ...) -> None: ...
 
 class AssignmentId(_message.Message):
     __slots__ = ("request_id", "attempt")

@@ -267,7 +267,7 @@ class TierCost(_message.Message):
     def __init__(self, tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., latency_ms: _Optional[float] = ..., bytes_per_ms: _Optional[float] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("worker", "epoch", "sequence", "repeats", "draining", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens", "tokenizer", "local_objects", "local_reset", "routers", "engine_timeout_ms", "engine_silence_ms", "ranks", "min_stored_tokens", "standby_eligible_tokens", "standby_copied_tokens", "allows_overtaking", "pace", "lacks_isolation", "prefill_pace", "server_offloads")
+    __slots__ = ("worker", "epoch", "sequence", "repeats", "draining", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens", "tokenizer", "local_objects", "local_reset", "routers", "engine_timeout_ms", "engine_silence_ms", "ranks", "min_stored_tokens", "standby_eligible_tokens", "standby_copied_tokens", "allows_overtaking", "pace", "lacks_isolation", "prefill_pace", "server_offloads", "serves_memory_only")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -301,6 +301,7 @@ class Heartbeat(_message.Message):
     LACKS_ISOLATION_FIELD_NUMBER: _ClassVar[int]
     PREFILL_PACE_FIELD_NUMBER: _ClassVar[int]
     SERVER_OFFLOADS_FIELD_NUMBER: _ClassVar[int]
+    SERVES_MEMORY_ONLY_FIELD_NUMBER: _ClassVar[int]
     worker: str
     epoch: int
     sequence: int
@@ -334,7 +335,8 @@ class Heartbeat(_message.Message):
     lacks_isolation: bool
     prefill_pace: Pace
     server_offloads: bool
-    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., repeats: _Optional[int] = ..., draining: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ..., tokenizer: _Optional[str] = ..., local_objects: _Optional[_Iterable[_Union[LocalObjects, _Mapping]]] = ..., local_reset: _Optional[bool] = ..., routers: _Optional[int] = ..., engine_timeout_ms: _Optional[int] = ..., engine_silence_ms: _Optional[int] = ..., ranks: _Optional[int] = ..., min_stored_tokens: _Optional[int] = ..., standby_eligible_tokens: _Optional[int] = ..., standby_copied_tokens: _Optional[int] = ..., allows_overtaking: _Optional[bool] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., lacks_isolation: _Optional[bool] = ..., prefill_pace: _Optional[_Union[Pace, _Mapping]] = ..., server_offloads: _Optional[bool] = ...) -> None: ...
+    serves_memory_only: bool
+    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., repeats: _Optional[int] = ..., draining: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ..., tokenizer: _Optional[str] = ..., local_objects: _Optional[_Iterable[_Union[LocalObjects, _Mapping]]] = ..., local_reset: _Optional[bool] = ..., routers: _Optional[int] = ..., engine_timeout_ms: _Optional[int] = ..., engine_silence_ms: _Optional[int] = ..., ranks: _Optional[int] = ..., min_stored_tokens: _Optional[int] = ..., standby_eligible_tokens: _Optional[int] = ..., standby_copied_tokens: _Optional[int] = ..., allows_overtaking: _Optional[bool] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., lacks_isolation: _Optional[bool] = ..., prefill_pace: _Optional[_Union[Pace, _Mapping]] = ..., server_offloads: _Optional[bool] = ..., serves_memory_only: _Optional[bool] = ...) -> None: ...
 
 class Pace(_message.Message):
     __slots__ = ("step_ms", "slowdown", "age_ms")

@@ -91,8 +91,10 @@ class RequestImages:
         find = self.api.find_model(model, exchange) if counting else self.api.wait_for_model(model, exchange)
         served = await exchange.run_while_connected(find)
 
-        if served.tokenizer.image_rule is None:
+        if served.tokenizer.image_rule is None or self.tenant.memory_only:
             reason = f"the model `{served.name}` takes only text ({served.tokenizer.text_only_reason})"
+            if self.tenant.memory_only:
+                reason = "this API key's tenant is memory-only, and images would have to be stored"
             for part in self.parts:
                 leave_out(part, reason, text_only=True)
         else:

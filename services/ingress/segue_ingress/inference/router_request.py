@@ -72,6 +72,7 @@ def build_router_request(
         non_preemptible=_is_non_preemptible(plan, sampling, model),
         task_step=task_step_of(request),
         has_other_tenants=has_other_tenants,
+        memory_only=tenant.memory_only,
     )
 
 

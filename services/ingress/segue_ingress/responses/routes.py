@@ -62,9 +62,15 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     records = TenantRecords.of(api, tenant, exchange.memory)
     response_id = exchange.response_id
 
+    not_stored_reason = None
+    if tenant.memory_only and body.background:
+        raise _refusal("background", "this API key's tenant is memory-only, and a background response must be stored")
+    if tenant.memory_only and body.store:
+        not_stored_reason = "This API key's tenant is memory-only, so its responses are not stored."
+        body = body.model_copy(update={"store": False})
+
     # Assemble the conversation. If the tenant's storage quota is full and the client does not rely on a stored
     # response, start again with `store` off instead of refusing the request.
-    not_stored_reason = None
     try:
         history, images = await _load_input(api, exchange, tenant, records, body, response_id)
     except ApiError as error:

@@ -44,7 +44,8 @@ class Limits:
 
     The rate limits apply on each ingress replica, and None means unlimited. `stored_response_bytes` applies to the
     whole cluster, and None means the ingress's setting of that name. `models` has the names under which `/v1/models`
-    lists the models that the tenant may use, and None means all models.
+    lists the models that the tenant may use, and None means all models. `memory_only` keeps the tenant's text and KV
+    cache off every disk and out of the bucket.
     """
 
     requests_per_minute: int | None = None
@@ -52,6 +53,7 @@ class Limits:
     concurrent_requests: int | None = None
     stored_response_bytes: int | None = None
     models: tuple[str, ...] | None = None
+    memory_only: bool = False
 
 
 @dataclass(frozen=True)
@@ -226,6 +228,9 @@ def _parse_limits(path: Path, text: str, tables: object) -> dict[str, Limits]:
                 if not isinstance(value, list) or not all(map(is_model_name, value)):
                     raise KeysFileError(path, f"needs a list of whole names, without `*`, for models of {tenant!r}")
                 table[name] = tuple(value)
+            elif name == "memory_only":
+                if type(value) is not bool:
+                    raise KeysFileError(path, f"needs true or false for memory_only of tenant {tenant!r}")
             elif type(value) is not int or not 1 <= value <= MAX_LIMIT:
                 raise KeysFileError(path, f"needs an integer from 1 to {MAX_LIMIT:,} for {name} of tenant {tenant!r}")
     return {tenant: Limits(**table) for tenant, table in tables.items()}

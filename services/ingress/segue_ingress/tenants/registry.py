@@ -34,6 +34,7 @@ class Tenant:
         salt: The secret that isolates the tenant's KV cache.
         key_id: The id of the key that the request sent.
         models: The value of `Limits.models` when the request was authenticated.
+        memory_only: The value of `Limits.memory_only` at that time.
         cache_salt: The digest of the request's `cache_salt`, or empty if it has none. It must be in the key of whatever
             is cached about a prompt. It must not select a table or a budget, because clients can vary it at will.
     """
@@ -43,6 +44,7 @@ class Tenant:
     key_id: str | None = field(default=None, compare=False)
     models: tuple[str, ...] | None = field(default=None, compare=False)
     cache_salt: str = field(default="", repr=False, compare=False)
+    memory_only: bool = field(default=False, compare=False)
 
     def with_cache_salt(self, cache_salt: str | None) -> Tenant:
         """Return the tenant of a request whose body has this `cache_salt`."""
@@ -154,10 +156,10 @@ class Tenants:
         self.key_counters.stale = 1 if problem else 0
 
     def _apply(self, file: KeysFile) -> None:
-        tenants = {
-            name: Tenant(name, salt(name, self._secret), models=file.limits_of(name).models)
-            for name in set(file.keys.values())
-        }
+        tenants = {}
+        for name in set(file.keys.values()):
+            limits = file.limits_of(name)
+            tenants[name] = Tenant(name, salt(name, self._secret), models=limits.models, memory_only=limits.memory_only)
         self._by_key_digest = {
             digest: replace(tenants[name], key_id=digest[:KEY_ID_DIGITS]) for digest, name in file.keys.items()
         }

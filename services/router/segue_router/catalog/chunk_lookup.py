@@ -123,7 +123,7 @@ class ChunkLookup:
 
         The first of these cases that applies ends the call:
 
-        1. The model stores no KV cache.
+        1. The model or the tenant stores no KV cache in the bucket.
         2. The catalog is hung.
         3. Another request's fetch is joined, and leaves nothing more to ask for.
         4. The cache has fresh, restorable entries for the whole prompt.
@@ -136,7 +136,7 @@ class ChunkLookup:
             force_refresh: Fetch the whole chain, skipping cases 2 to 4. This is for the planner's `explain`, which
                 should show the catalog's present state, and delays no client's request by waiting.
         """
-        if not prompt.model.groups:  # Its engine stores no KV cache.
+        if not prompt.model.groups or request.memory_only:  # A model without groups stores no KV cache.
             return LookupResult(prompt)
         if not force_refresh and self._is_hung(budget_s):
             self._metrics.record_lookup("skipped")

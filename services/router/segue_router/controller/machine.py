@@ -459,6 +459,7 @@ class RouterMachine:
     #     UNKNOWN_MODEL  The catalog does not know the model name.
     #     TOO_LONG       The input is too long for every worker.
     #     INVALID        Every worker has refused to continue the stream.
+    #     MEMORY_ONLY    No worker can keep the request off disks.
     #
     # For the last four, `kind.code` is the status of the client's error. For the others it is None.
     #

@@ -75,6 +75,11 @@ class Filter:
 # --- The filters ---
 
 
+def keeps_off_disks_if_needed(view: WorkerView, context: FilterContext) -> bool:
+    """Accept a worker unless the request is `memory_only`, and the worker would refuse it for that."""
+    return view.heartbeat.serves_memory_only or not context.request.memory_only
+
+
 def has_not_refused(view: WorkerView, context: FilterContext) -> bool:
     """Accept a worker unless it has refused to continue this stream."""
     return view.worker not in context.request.refused_by
@@ -145,6 +150,7 @@ def has_kv_capacity(view: WorkerView, context: FilterContext) -> bool:
 # Filters run in this order, and a rejected worker is counted under the first filter that rejects it. Constraints that
 # waiting cannot change come first, so that a soft filter is never left with only workers that cannot run the request.
 FILTERS = (
+    Filter("memory-only", keeps_off_disks_if_needed),
     Filter("refused", has_not_refused),
     Filter("draining", is_not_draining),
     Filter("context", fits_context, is_length_limit=True),

@@ -17,6 +17,7 @@ class ObstacleKind(Enum):
     UNKNOWN_MODEL = "unknown-model"
     TOO_LONG = "too-long"
     INVALID = "invalid"  # Every worker that is large enough has refused to continue the stream.
+    MEMORY_ONLY = "memory-only"  # The request is `memory_only`, and no worker of the model serves such requests.
     NO_WORKER = "no-worker"  # No worker of the model is reachable, or all of them are draining.
     REPLACED = "replaced"  # Like NO_WORKER, but the weights or tokenizer that the request needs seem to be replaced.
     NO_CAPACITY = "no-capacity"
@@ -33,6 +34,7 @@ _FATAL_STATUS = {
     ObstacleKind.UNKNOWN_MODEL: StatusCode.NOT_FOUND,
     ObstacleKind.TOO_LONG: StatusCode.OUT_OF_RANGE,
     ObstacleKind.INVALID: StatusCode.INVALID_ARGUMENT,
+    ObstacleKind.MEMORY_ONLY: StatusCode.UNAVAILABLE,
     ObstacleKind.REFUSED: StatusCode.UNAVAILABLE,
 }
 

@@ -321,7 +321,14 @@ def _obstacle(request: GenerationRequest, prompts: Sequence[HashedPrompt], rejec
         detail = f"{tokens} tokens allow no output in the model's context of {max_context}: shorten the prompt"
         return Obstacle(ObstacleKind.TOO_LONG, detail)
 
-    workers = rejected.total()
+    workers = rejected.total() - rejected["memory-only"]
+    if not workers and rejected["memory-only"]:
+        detail = (
+            f"the tenant is memory-only, but no worker of model {request.model!r} can keep its prompts off disks: "
+            "upgrade the workers, or set engine_memory_only on remote ones whose servers keep nothing on a disk"
+        )
+        return Obstacle(ObstacleKind.MEMORY_ONLY, detail)
+
     refused = rejected["refused"]
     too_small = sum(rejected[constraint.name] for constraint in FILTERS if constraint.is_length_limit)
     if refused and workers == refused + too_small:
@@ -333,4 +340,6 @@ def _obstacle(request: GenerationRequest, prompts: Sequence[HashedPrompt], rejec
         return Obstacle(ObstacleKind.TOO_LONG, detail)
 
     reasons = ", ".join(f"{count} {reason}" for reason, count in sorted(rejected.items()) if count)
-    return Obstacle(ObstacleKind.NO_CAPACITY, f"none of the model's {workers} workers has capacity now ({reasons})")
+    return Obstacle(
+        ObstacleKind.NO_CAPACITY, f"none of the model's {rejected.total()} workers has capacity now ({reasons})"
+    )

@@ -168,6 +168,7 @@ class Observer:
             engine_silence_ms=stats.silence_ms,
             lacks_isolation=stats.lacks_isolation,
             server_offloads=stats.server_offloads,
+            serves_memory_only=not self.info.may_write_to_disk,
             ranks=self.info.ranks,
             allows_overtaking=self.info.allows_overtaking,
             min_stored_tokens=self._storage.checkpointer.min_stored_tokens,

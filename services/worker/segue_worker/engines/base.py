@@ -137,6 +137,8 @@ class EngineInfo:
         allows_overtaking: Whether the engine follows `GenerationRequest.overtakes`.
         adapters: The LoRA adapters of `model` by their served names. Each has its own fingerprint, and shares
             everything else with `model`.
+        may_write_to_disk: Whether the engine may itself put tokens or KV cache on a disk. It must then fail a request
+            that is `memory_only`.
     """
 
     model: Model
@@ -151,6 +153,7 @@ class EngineInfo:
     ranks: int = 1
     allows_overtaking: bool = True
     adapters: Mapping[str, Model] = field(default_factory=dict)
+    may_write_to_disk: bool = False
 
     @property
     def models(self) -> dict[str, Model]:

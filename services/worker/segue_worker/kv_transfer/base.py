@@ -47,6 +47,7 @@ class RestorePlan:
         prefill_factor: How many times as long as a prefill the restore may take. It is above 1 if a prefill would
             slow other requests.
         prefetch: Whether the restore prepares a handover, so that the stream is still running on another worker.
+        memory_only: Whether the chunks may be stored only in RAM.
     """
 
     assignment: AssignmentId
@@ -58,6 +59,7 @@ class RestorePlan:
     queue_ms: float = 0.0
     prefill_factor: int = 1
     prefetch: bool = False
+    memory_only: bool = False
 
     @property
     def start(self) -> int:
@@ -131,7 +133,7 @@ class Outcome(enum.Enum):
     PUBLISHED = "published"
     ALREADY_DURABLE = "already durable"
     LOCAL_ONLY = "local only"
-    """The chunk stays in RAM and on the SSD, because of the settings or because a longer range will replace it."""
+    """The chunk is not uploaded, because of the settings or its tenant, or because a longer range will replace it."""
     EVICTED = "evicted"
     """The engine evicted the chunk before its capture."""
     NOT_RESIDENT = "not resident"

@@ -127,6 +127,8 @@ class Storage:
         S3 lacks the chunk if the catalog has no receipt, its record of an object in S3, for one of the loaded layer
         groups. It also lacks the chunk if a read has found one of the recorded objects missing or corrupt.
         """
+        if plan.memory_only:
+            return
         chunk = load.entry.chunk
         # `take_lost` also clears the mark, so it is called for every receipt.
         lost = [receipt for receipt in chunk.receipts if self.tiers.store.take_lost(receipt.key)]

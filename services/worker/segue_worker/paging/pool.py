@@ -440,6 +440,7 @@ class PagePool:
             tail=is_tail,
             tokens=tokens,
             sequence_tokens=len(sequence.tokens),
+            memory_only=sequence.namespace.memory_only,
         )
         return sequence.checkpoints.pending[start]
 

@@ -25,6 +25,7 @@ class CheckpointRange:
         with_window: Whether to store the sparse layer groups too: sliding windows or recurrent state.
         sequence_tokens: The length of the sequence that has computed the range, with its whole prompt and its output so
             far. It need not be set for a range that is announced again.
+        memory_only: Whether the chunk may be stored only in RAM.
     """
 
     sequence_id: int
@@ -39,3 +40,4 @@ class CheckpointRange:
     tokens: TokenIds = field(repr=False)
     with_window: bool = False
     sequence_tokens: int = field(default=0, compare=False)
+    memory_only: bool = False

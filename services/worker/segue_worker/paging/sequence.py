@@ -30,11 +30,13 @@ class Namespace:
     Attributes:
         root: The hash from which all chunk hashes of the namespace are chained.
         owner: The tenant's component in object keys.
+        memory_only: Whether its chunks may be stored only in RAM.
     """
 
     fingerprint: str
     root: str
     owner: str
+    memory_only: bool = False
 
 
 @dataclass(slots=True)

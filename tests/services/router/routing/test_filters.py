@@ -109,3 +109,17 @@ def test_a_request_that_needs_isolation_gets_a_shared_cache_only_to_be_told_why_
     assert pruned_counts(plan_for(fleet_of(shared, heartbeat("salted")), request)) == {"isolation": 1}
     assert pruned_counts(plan_for(fleet_of(shared, heartbeat("salted")), make_request(100))) == {}
     assert plan_for(fleet_of(shared), request).ranked
+
+
+def test_a_memory_only_request_goes_only_to_a_worker_that_says_it_serves_those() -> None:
+    request = replace(make_request(100), memory_only=True)
+    older = heartbeat("older")
+    plan = plan_for(fleet_of(older, heartbeat("fit", serves_memory_only=True)), request)
+    assert (best_of(plan).worker, pruned_counts(plan)) == ("fit", {"memory-only": 1})
+    assert plan_for(fleet_of(older), make_request(100)).ranked
+
+    obstacle = plan_for(fleet_of(older), request).obstacle
+    assert obstacle.kind.code is not None and "engine_memory_only" in obstacle.detail
+    # The request waits for the successor of a suitable worker, as any other would.
+    leaving = heartbeat("leaving", serves_memory_only=True, draining=True)
+    assert plan_for(fleet_of(older, leaving), request).obstacle.kind is ObstacleKind.NO_WORKER

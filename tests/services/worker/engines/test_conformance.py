@@ -517,6 +517,19 @@ async def test_a_dropped_chain_can_be_backfilled(driver: Driver) -> None:
     assert {group for _, group in await driver.capture(run.ranges[0], others)} == set(others)
 
 
+async def test_memory_only_chunks_are_marked_and_shared_with_no_other_request(driver: Driver) -> None:
+    for memory_only in (True, False):
+        run = await driver.generate(prompt(300), memory_only=memory_only)
+        assert run.computed_tokens == 300
+        for chunk in run.ranges:
+            driver.engine.settle_checkpoint(chunk, durable=False)
+        backfilled = driver.engine.backfill(run.ranges[-1], ())
+        assert (
+            {chunk.memory_only for chunk in run.ranges} == {chunk.memory_only for chunk in backfilled} == {memory_only}
+        )
+        assert (await driver.generate(prompt(300), memory_only=memory_only)).computed_tokens <= driver.info.page_size
+
+
 async def test_a_prefix_is_reported_as_in_flight_then_cached_then_evicted(driver: Driver) -> None:
     engine = driver.engine
     engine.set_tier_costs([TierCost(Tier.SSD, latency_ms=1.0, bytes_per_ms=1e6)])

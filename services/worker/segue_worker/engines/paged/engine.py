@@ -214,7 +214,7 @@ class PagedEngine(Engine):
         """
         fingerprint = fingerprint or self._info.model.fingerprint
         root_hash = root(fingerprint, request.prefix_salt, NATIVE_CHUNKING)
-        namespace = Namespace(fingerprint, root_hash, owner(request.tenant_salt))
+        namespace = Namespace(fingerprint, root_hash, owner(request.tenant_salt), request.memory_only)
         allocation = AllocationRequest(
             namespace,
             request.tokens,

@@ -500,6 +500,10 @@ class RemoteEngine:
         if self._lacks_isolation and job.request.needs_isolation:
             problem = "the model's server ignores cache salts, so it serves neither several tenants nor a cache_salt"
             return JobEnded(job.assignment, error=f"{problem}: {_ISOLATION_REMEDY}", invalid=True)
+        if job.request.memory_only and self._info.may_write_to_disk:
+            problem = "the tenant is memory-only, but the model's server may keep prompts on a disk"
+            remedy = "if it does not, set the worker's engine_memory_only"
+            return JobEnded(job.assignment, error=f"{problem}: {remedy}", invalid=True)
 
         started = JobStarted(job.assignment, job.expected_cached_tokens, merges_steps=answer.stream_interval > 1)
         on_started = partial(self._emit, started)

@@ -249,4 +249,5 @@ def _describe_engine(
         ranks=capabilities.ranks,
         allows_overtaking=False,
         adapters={name: model for name, model in models.items() if name != settings.model_name},
+        may_write_to_disk=not settings.engine_memory_only,
     )

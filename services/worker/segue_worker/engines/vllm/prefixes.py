@@ -360,7 +360,9 @@ class PrefixTree:
         page = self._by_hash.get(last.hash)
         while page:
             if page.hash not in skip:
-                ranges.append(self._announce(page, _BACKFILL_ID, last.assignment, last.owner))
+                ranges.append(
+                    self._announce(page, _BACKFILL_ID, last.assignment, last.owner, memory_only=last.memory_only)
+                )
             page = self._by_hash.get(page.previous_chunk)
         return ranges[::-1]
 
@@ -371,8 +373,10 @@ class PrefixTree:
             last_pages = self._add_to_announced_windows(page)
         if not page.announced and page not in last_pages:
             last_pages.append(page)
+        memory_only = job.request.memory_only
         return [
-            self._announce(last_page, job.id, job.assignment, job.owner, len(job.tokens)) for last_page in last_pages
+            self._announce(last_page, job.id, job.assignment, job.owner, len(job.tokens), memory_only=memory_only)
+            for last_page in last_pages
         ]
 
     def _add_to_announced_windows(self, boundary: _Page, *, restored: bool = False) -> list[_Page]:
@@ -398,7 +402,14 @@ class PrefixTree:
         return sorted(added, key=lambda page: page.end)
 
     def _announce(
-        self, page: _Page, sequence_id: int, assignment: AssignmentId, owner: str, sequence_tokens: int = 0
+        self,
+        page: _Page,
+        sequence_id: int,
+        assignment: AssignmentId,
+        owner: str,
+        sequence_tokens: int = 0,
+        *,
+        memory_only: bool,
     ) -> CheckpointRange:
         """Mark the chunk or tail that ends with `page` as announced, and return its range.
 
@@ -420,4 +431,5 @@ class PrefixTree:
             tokens=tokens,
             with_window=any(page.key in announced for announced in self._announced_windows.values()),
             sequence_tokens=sequence_tokens,
+            memory_only=memory_only,
         )

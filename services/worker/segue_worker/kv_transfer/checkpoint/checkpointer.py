@@ -23,6 +23,7 @@ During any `await`, another range can join a checkpoint, or the checkpoint can b
 results of a settled checkpoint.
 
 With the setting `upload=drain`, chunks stop after step 1, and are enqueued again when a drain begins.
+A `memory_only` chunk always stops there, and is not written to the SSD.
 """
 
 from __future__ import annotations
@@ -280,7 +281,7 @@ class ChunkCheckpointer:
 
     def _enqueue_range(self, token_range: CheckpointRange) -> None:
         self._short_sequences.note_enqueued(token_range.hash)
-        if self._defers_uploads:
+        if self._defers_uploads and not token_range.memory_only:
             self._retrier.defer_until_drain(token_range)
         settlements = self._enqueue_checkpoint(token_range, is_window=False)
         if token_range.with_window:
@@ -404,7 +405,7 @@ class ChunkCheckpointer:
         # A `TierError` means that RAM has no space now. The upload will try the copy again.
         with self._copying_of(checkpoint) as borrowed, suppress(TierError):
             await self._capture(checkpoint, borrowed)
-        if self._defers_uploads:
+        if self._defers_uploads or checkpoint.range.memory_only:
             self._settle(checkpoint, Outcome.LOCAL_ONLY)  # `finish_capture` then ignores it.
         self._after_queue_change(self._queue.finish_capture(checkpoint))
 
@@ -413,8 +414,9 @@ class ChunkCheckpointer:
         groups = self._groups_of(checkpoint)
         ranges_before = len(checkpoint.ranges)
         objects = await self._bring_into_ram(checkpoint, groups, self._capture_executor, borrowed)
-        for cached in objects:
-            self._tiers.local.write_behind(cached)
+        if not checkpoint.range.memory_only:
+            for cached in objects:
+                self._tiers.local.write_behind(cached)
 
         # Drop the chunk now if it is clearly lost. In these three cases, the upload decides that instead.
         is_repeated_or_settled = checkpoint.stage is not Stage.CAPTURING  # A repeated capture keeps its later stage.
@@ -726,7 +728,7 @@ class ChunkCheckpointer:
             self._counts.dropped[outcome.name.lower()] += 1
 
         if self._dropped_during_drain is not None:
-            if outcome.durable:
+            if outcome.durable or settlement.range.memory_only:
                 self._dropped_during_drain.discard(settlement.key)
             else:
                 self._dropped_during_drain.add(settlement.key)

@@ -59,7 +59,8 @@ class PromptTracker:
             self.prompt_ends[prompt.hashes[chunks_before_output - 1]] = None
 
         # A use postpones the chunks' expiry, in S3 and in the local tiers.
-        self._usage.record(prompt.owner, prompt.hashes, prompt_chunks=chunks_before_output)
+        if not request.memory_only:
+            self._usage.record(prompt.owner, prompt.hashes, prompt_chunks=chunks_before_output)
         for tier in self._tiers.local.tiers:
             tier.touch(prompt.hashes)
 
@@ -91,4 +92,5 @@ class PromptTracker:
             root=root_hash,
             hashes=hashes,
             tail_end=tail.end if tail else None,
+            memory_only=request.memory_only,
         )

@@ -77,6 +77,7 @@ class PromptChunks:
         root: The hash from which the chain starts, which is the parent of the first chunk.
         hashes: The hashes of the full chunks in order, and then that of the tail, if there is one.
         tail_end: The position after the tail's last token, or None without a tail.
+        memory_only: Whether the chunks may be stored only in RAM.
     """
 
     fingerprint: str
@@ -86,6 +87,7 @@ class PromptChunks:
     root: str
     hashes: list[str]
     tail_end: int | None
+    memory_only: bool
 
     def extends(self, tail: CheckpointRange) -> bool:
         """Return whether the prompt contains a tail, and is long enough to get a longer range in its place."""
@@ -103,7 +105,7 @@ class PromptChunks:
         if self.tail_end is not None and index == len(self.hashes) - 1:
             end = self.tail_end
         chunk = Chunk(self.hashes[index], parent, start, end, tail=end - start < self.chunk_tokens)
-        return _cached_range(self.fingerprint, self.owner, chunk, self.tokens[start:end])
+        return _cached_range(self.fingerprint, self.owner, chunk, self.tokens[start:end], memory_only=self.memory_only)
 
 
 class CheckpointRetrier:
@@ -208,7 +210,9 @@ class CheckpointRetrier:
         for key in keys:
             self._queue.mark_reused(key)
         if not all(map(self._queue.is_pending_or_durable, keys)):
-            token_range = _cached_range(restore.fingerprint, restore.owner, chunk, load.tokens)
+            token_range = _cached_range(
+                restore.fingerprint, restore.owner, chunk, load.tokens, memory_only=restore.memory_only
+            )
             self._enqueue_again(replace(token_range, with_window=with_window), RetryCause.RESTORE)
 
     def backfill_gaps(self, settlements: Sequence[Settlement]) -> None:
@@ -287,7 +291,9 @@ class CheckpointRetrier:
         self._enqueue(token_range)
 
 
-def _cached_range(fingerprint: str, owner_id: str, chunk: Chunk, tokens: TokenIds) -> CheckpointRange:
+def _cached_range(
+    fingerprint: str, owner_id: str, chunk: Chunk, tokens: TokenIds, *, memory_only: bool
+) -> CheckpointRange:
     """Make a range for a chunk that is to be saved from RAM or the SSD, and not from the device."""
     return CheckpointRange(
         sequence_id=NO_SEQUENCE,
@@ -300,4 +306,5 @@ def _cached_range(fingerprint: str, owner_id: str, chunk: Chunk, tokens: TokenId
         end=chunk.end,
         tail=chunk.tail,
         tokens=tokens,
+        memory_only=memory_only,
     )

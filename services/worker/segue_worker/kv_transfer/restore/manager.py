@@ -197,6 +197,7 @@ class RestoreManager:
             queue_ms=max(0.0, offer.candidate.queue_ms - (now - restore.started) * 1e3),
             prefill_factor=prefill_cost_factor(other_requests, prefetch=offer.request.prefetch),
             prefetch=offer.request.prefetch,
+            memory_only=offer.request.memory_only,
         )
         try:
             return await self._restorer.restore(plan, restore.record, restore.stop)

@@ -202,9 +202,10 @@ class ChunkRestorer:
         )
 
     async def _load(self, plan: RestorePlan, chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> None:
-        """Copy a chunk to the device. Objects that came from a peer or S3 are also kept on the SSD."""
-        for fetched in objects:
-            self._tiers.local.write_behind(fetched.cached)
+        """Copy a chunk to the device. Objects that came from a peer or S3 are also kept on the SSD, if allowed."""
+        if not plan.memory_only:
+            for fetched in objects:
+                self._tiers.local.write_behind(fetched.cached)
         await self._engine.load(plan.assignment, chunk, [fetched.cached.view for fetched in objects])
 
     def _report_loaded(

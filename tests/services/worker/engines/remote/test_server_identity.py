@@ -157,6 +157,20 @@ async def test_a_cache_that_ignores_salts_serves_only_a_lone_tenant_without_a_sa
     assert (ended.invalid and "share_engine_cache" in ended.error) == (not is_served)
 
 
+@pytest.mark.parametrize("is_declared", [False, True])
+async def test_a_memory_only_prompt_reaches_only_a_server_that_is_declared_to_keep_nothing(
+    server: ScriptedServer, is_declared: bool
+) -> None:
+    caching = CachingServer(server.tokenizer, server.root, honours_salts=True)
+    async with listening(caching), driving(caching, engine_memory_only=is_declared) as driver:
+        caching.automatic = True
+        prompts_before = len(caching.seen)
+        ended = await ending(driver, driver.submit(driver.reserve(prompt(10), memory_only=True)))
+        assert driver.engine.describe().may_write_to_disk == (not is_declared)
+    assert (len(caching.seen) > prompts_before) == is_declared
+    assert (ended.invalid and "engine_memory_only" in ended.error) == (not is_declared)
+
+
 @dataclass
 class CountingServer(CachingServer):
     """Reports no cached tokens, like a stock vLLM, and counts its hits in the metrics of `cache`, if it has one."""

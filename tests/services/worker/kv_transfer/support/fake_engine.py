@@ -55,6 +55,7 @@ class Model:
     fingerprint: str = field(default_factory=lambda: secrets.token_hex(32))
     salt: str = field(default_factory=lambda: secrets.token_hex(32))
     cache_salt: str = ""
+    memory_only: bool = False
 
     @property
     def owner(self) -> str:
@@ -68,7 +69,14 @@ class Model:
         """Return a request of this tenant, which with `output_start` is a resumed one."""
         output_start = output_start or len(tokens)
         return GenerationRequest(
-            "r", "m", TokenIds(tokens), output_start, 1, tenant_salt=self.salt, cache_salt=self.cache_salt
+            "r",
+            "m",
+            TokenIds(tokens),
+            output_start,
+            1,
+            tenant_salt=self.salt,
+            cache_salt=self.cache_salt,
+            memory_only=self.memory_only,
         )
 
     def ranges(self, tokens: Sequence[int]) -> list[CheckpointRange]:
@@ -88,6 +96,7 @@ class Model:
                 tail=node.is_tail,
                 tokens=tuple(tokens[node.start : node.end]),
                 sequence_tokens=len(tokens),
+                memory_only=self.memory_only,
             )
             for node in chain.build_chain(self.root, tokens, chunking).nodes
         ]
