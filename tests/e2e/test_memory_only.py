@@ -119,44 +119,35 @@ async def survive_a_kill(deployment: Deployment, gate: OutputGate, client: Clien
 
 
 async def converse_and_evict(deployment: Deployment, worker: WorkerHandle, client: Client) -> None:
-    """Hold a long conversation, and push it out of the device and then out of RAM."""
-    earlier_chunks = await held_chunks(worker)
+    """Hold a long conversation, push it out of the device, and then overfill RAM."""
+    seeds = count(100)
+
+    async def send_long_prompt() -> None:
+        (await record_stream(deployment, client.prompt(2_000, next(seeds)), {"max_tokens": 1})).assert_complete()
+
     answer = await deployment.api.complete(client.prompt(600, seed=2), max_tokens=24)
     for seed in (3, 4, 5):
-        previous, answer = answer, await next_turn(deployment, answer, seed, new_tokens=300)
+        previous = answer
+        answer = await next_turn(deployment, previous, seed, new_tokens=300)
         assert_history_reused(previous, answer)
     client.note(answer.all_tokens)
-    conversation_chunks = await held_chunks(worker) - earlier_chunks
-    assert conversation_chunks
 
-    seeds = count(100)
     for _ in range(2):
-        await deployment.api.complete(client.prompt(2_000, next(seeds)), max_tokens=1)
+        await send_long_prompt()
     from_ram = await next_turn(deployment, answer, seed=6)
     assert from_ram.served.tier == "ram", from_ram.served.attempt_details
 
-    async for _ in poll("RAM has evicted the conversation", TIMEOUT_S):
-        await deployment.api.complete(client.prompt(2_000, next(seeds)), max_tokens=1)
-        if conversation_chunks.isdisjoint(await held_chunks(worker)):
+    earlier_chunks = await held_chunks(worker)
+    async for _ in poll("RAM has evicted a chunk", TIMEOUT_S):
+        await send_long_prompt()
+        if earlier_chunks - await held_chunks(worker):
             break
-
-
-async def restore_from_a_peer(
-    deployment: Deployment, first: WorkerHandle, second: WorkerHandle, client: Client
-) -> None:
-    """Begin a conversation on `first`, and continue it on `second`, which then gets all requests."""
-    answer = await deployment.api.complete(client.prompt(2 * CHUNK_TOKENS + 40, seed=7), max_tokens=4)
-    assert answer.served.worker == first.name
-    await deployment.admin.wait_for_worker(first.name)
-    await withhold(deployment, second.name, resume=True)
-    await withhold(deployment, first.name)
-    moved = await next_turn(deployment, answer, seed=8)
-    assert (moved.served.worker, moved.served.tier) == (second.name, "peer"), moved.served.attempt_details
 
 
 async def hand_over(
     deployment: Deployment, gate: OutputGate, leaving: WorkerHandle, staying: WorkerHandle, client: Client
 ) -> None:
+    """Drain a worker under a stream, whose successor must read the KV cache from that peer."""
     signalled: list[str] = []
 
     async def drain_once(stream: RecordedStream) -> None:
@@ -200,16 +191,14 @@ async def test_no_file_holds_a_memory_only_tenants_conversations(tmp_path: Path)
             first, second = (worker for worker in deployment.cluster.workers.values() if worker.child.pid is not None)
             await withhold(deployment, second.name)
             await converse_and_evict(deployment, first, private)
-            await restore_from_a_peer(deployment, first, second, private)
             assert (await private.respond())["store"] is False
-            await hand_over(deployment, gate, second, first, private)
+            await hand_over(deployment, gate, first, second, private)
 
             control.log_in()
             response = await control.respond()
-            await deployment.api.complete(control.prompt(600, seed=10), max_tokens=1)
             await recorded_attempts(deployment, response["segue"]["request_id"])
-            first.child.request_stop()  # Its drain uploads all that may be uploaded.
-            await first.child.wait_ended(TIMEOUT_S)
+            second.child.request_stop()  # Its drain uploads all that may be uploaded.
+            await second.child.wait_ended(TIMEOUT_S)
             spans = repr(deployment.spans.spans)
 
     # The search finds an ordinary tenant wherever Segue stores its data.

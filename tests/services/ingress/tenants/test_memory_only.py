@@ -11,7 +11,7 @@ import pytest
 from segue.models.bundle import read_bundle
 from segue_ingress.http.fields import MEDIA_NOTE
 from segue_ingress.tenants.keys_file import KeysFileError, parse
-from tests.services.ingress.http.test_omissions import ANSWER, APIS, RESPONSES, USER
+from tests.services.ingress.http.test_omissions import ANSWER, APIS, CHAT, MESSAGES, RESPONSES, USER
 from tests.services.ingress.inference.test_image_intake import RULE, TEMPLATE, Picture, Served, user
 from tests.services.ingress.responses.background.support import running_cluster
 from tests.services.ingress.support.models import byte_level, write_folder
@@ -62,8 +62,11 @@ async def test_no_response_is_stored(served: Served) -> None:
 
 async def test_images_are_treated_as_for_a_text_only_model(served: Served) -> None:
     picture = Picture()
-    for api in APIS:
+    for api in (CHAT, RESPONSES):
         assert "memory-only" in (await served.post(api, user(api, picture), status=400)).text
+    await served.post(MESSAGES, user(MESSAGES, picture))  # This API always takes a note in place of an image.
+    assert MEDIA_NOTE in served.text
+    for api in APIS:
         await served.post(api, user(api, picture), ANSWER, USER)
         assert MEDIA_NOTE in served.text
     assert not served.objects
