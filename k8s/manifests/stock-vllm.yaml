@@ -1193,6 +1193,7 @@ spec:
             - {name: SEGUE_WORKER_CACHE_DIR, value: "/data/models"}
             - {name: SEGUE_WORKER_CATALOG, value: "segue-catalog:7000"}
             - {name: SEGUE_WORKER_ENGINE, value: "remote"}
+            - {name: SEGUE_WORKER_ENGINE_MEMORY_ONLY, value: "true"}
             - {name: SEGUE_WORKER_ENGINE_URL, value: "http://127.0.0.1:8000"}
             - {name: SEGUE_WORKER_LANES, value: "256"}
             - {name: SEGUE_WORKER_LISTEN, value: "0.0.0.0:7000"}

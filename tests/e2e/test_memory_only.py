@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from collections.abc import Sequence
 from itertools import count
 from pathlib import Path
@@ -63,7 +64,7 @@ class Client:
     def __init__(self, deployment: Deployment, tenant: str) -> None:
         self._deployment = deployment
         self._tenant = tenant
-        self.secret = f"The password of {tenant} is plum-4471."
+        self.secret = random.Random(tenant).randbytes(32).hex()  # No two tenants' texts have a run in common.
         # Every object of KV cache, response and image has the owner id in its key, however its content is encoded.
         self.owner = tenancy.owner(tenancy.salt(tenant, bytes.fromhex(deployment.cluster.tenant_secret)))
         self.token_runs: set[bytes] = set()
@@ -86,7 +87,7 @@ class Client:
     async def respond(self) -> dict[str, object]:
         """Send the secret to the Responses API, and ask that it be stored."""
         deployment = self._deployment
-        body = {"model": deployment.model, "input": self.secret * 20, "max_output_tokens": 4, "store": True}
+        body = {"model": deployment.model, "input": self.secret * 10, "max_output_tokens": 4, "store": True}
         url = deployment.cluster.base_url + "/responses"
         reply = await deployment.http.post(url, json=body, headers={"x-segue-token-ids": "1"})
         response = reply.raise_for_status().json()
