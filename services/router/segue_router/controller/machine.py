@@ -461,7 +461,7 @@ class RouterMachine:
     #     INVALID        Every worker has refused to continue the stream.
     #     MEMORY_ONLY    No worker can keep the request off disks.
     #
-    # For the last four, `kind.code` is the status of the client's error. For the others it is None.
+    # For the last five, `kind.code` is the status of the client's error. For the others it is None.
     #
     # The planner may save time with a fast path, which ranks only the workers that have the prompt on their device.
     # Such a plan has not looked up the whole prompt in the catalog, and says nothing about the other workers.

@@ -34,6 +34,7 @@ from segue_router.tunnel_pool.core.policy import NoCoverage, PoolPolicy
 REPLACED_WAIT_S = 5.0
 """How long a request waits for weights that seem replaced. This bridges a short gap in the endpoint map."""
 _VARIANTS_REMEMBERED = 1024
+_CURED_BY_ANOTHER_WORKER = (ObstacleKind.NO_WORKER, ObstacleKind.INVALID, ObstacleKind.MEMORY_ONLY)
 
 
 class _ListedVariant(NamedTuple):
@@ -86,7 +87,7 @@ class Coverage:
             avoid: Workers to rank last.
             same_weights: The variants that may continue the stream in place of `pinned`.
         """
-        if plan.obstacle is None or plan.obstacle.kind not in (ObstacleKind.NO_WORKER, ObstacleKind.INVALID):
+        if plan.obstacle is None or plan.obstacle.kind not in _CURED_BY_ANOTHER_WORKER:
             return plan
 
         policy = self._policy()
@@ -98,8 +99,10 @@ class Coverage:
             if fingerprint in endpoint.models and request.suits_tokenizer(endpoint.tokenizer)
             if endpoint.worker not in request.refused_by
         ]
-        if plan.obstacle.kind is ObstacleKind.INVALID:
-            # No live worker can continue the stream, but one that is starting or briefly cut off still may.
+        # If all unfit workers are draining, their successors may serve a memory-only request.
+        unfit_workers_stay = plan.obstacle.kind is ObstacleKind.MEMORY_ONLY and bool(suitable)
+        if plan.obstacle.kind is ObstacleKind.INVALID or unfit_workers_stay:
+            # No live worker can run the request, but one that is starting or briefly cut off still may.
             suitable = [each for each in suitable if self._fleet.view(each.endpoint.worker) is None]
             if not suitable:
                 return plan
