@@ -245,7 +245,7 @@ def _store_key(store: KeyStore, key: str, tenant: str, expiry: datetime | None) 
     """Add a key's digest to the keys file, which is created if necessary. Return the notes to show to the user."""
     digest = key_digest(key)
 
-    def add_key(draft: Draft) -> None:
+    def add_key(draft: Draft) -> str:
         # An existing tenant may have other characters in its id, because the file can be written by hand.
         is_new_tenant = tenant not in draft.keys.values()
         if is_new_tenant and not re.fullmatch(r"\w[\w.@:/+-]{0,127}", tenant):
@@ -256,10 +256,16 @@ def _store_key(store: KeyStore, key: str, tenant: str, expiry: datetime | None) 
         if expiry is not None:
             draft.expiries[digest] = expiry
 
+        # In a rotation, a misspelt id makes a new tenant, and its clients would notice no difference.
+        has_memory_only_tenants = any(limits.memory_only for limits in draft.limits.values())
+        if is_new_tenant and has_memory_only_tenants and not draft.limits.get(tenant, Limits()).memory_only:
+            return f"{tenant} had no key before, and is not memory-only, so its prompts are stored."
+        return ""
+
     setup_note = store.setup_note()  # Ask before the edit, which creates the file.
-    store.edit(add_key, create=True)
+    storage_note = store.edit(add_key, create=True)
     expiry_note = "" if expiry is None else f"It expires at {format_time(expiry)}."
-    return [expiry_note, store.delay_note, setup_note]
+    return [expiry_note, storage_note, store.delay_note, setup_note]
 
 
 def _matches(argument: str, digest: str) -> bool:

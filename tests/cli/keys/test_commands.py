@@ -245,3 +245,16 @@ def test_memory_only_outlasts_other_edits_and_leaves_no_entry_when_it_is_removed
     keys("limit alice --no-memory-only")
     assert load().limits["alice"] == Limits(requests_per_minute=5)
     assert "memory_only" not in FILE.read_text()  # An older ingress would refuse the file.
+
+
+def test_a_key_for_a_misspelt_memory_only_tenant_says_that_its_prompts_are_stored() -> None:
+    def is_noted(command: str) -> bool:
+        return "not memory-only" in CliRunner().invoke(app, command, catch_exceptions=False).stderr
+
+    assert not is_noted("create alice")
+    assert not is_noted("create bob")  # No tenant is memory-only yet.
+    keys("limit alice --memory-only")
+    keys("revoke --tenant alice")
+    assert not is_noted("create alice")
+    assert not is_noted("create bob")
+    assert is_noted("create Alice")
