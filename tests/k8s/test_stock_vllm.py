@@ -246,6 +246,12 @@ def test_a_handwritten_sidecar_stays_as_it_is() -> None:
         ({"args": "--api-key hunter2"}, "segue keys create"),
         ({"args": "VLLM_API_KEY=hunter2 vllm serve Qwen/Qwen3-8B"}, "segue keys create"),
         ({"args": "HF_TOKEN=hunter2 vllm serve Qwen/Qwen3-8B"}, "segue-hub"),
+        ({"args": "vllm serve Qwen/Qwen3-8B --enforce-eager HF_TOKEN=hunter2"}, "remove HF_TOKEN from args"),
+        ({"args": "--model Qwen/Qwen3-8B HF_TOKEN=hunter2"}, "remove HF_TOKEN from args"),
+        ({"args": "AWS_SECRET_ACCESS_KEY=hunter2 vllm serve Qwen/Qwen3-8B"}, "remove AWS_SECRET_ACCESS_KEY from"),
+        ({"args": "HTTPS_PROXY=http://a:b/hunter2@proxy vllm serve Qwen/Qwen3-8B"}, "remove the login in a URL"),
+        ({"args": ["--hf-overrides", '{"eos_token": "</s>", "apiKey": "hunter2"}']}, "remove apiKey"),
+        ({"args": "--kv-transfer-config.a.password hunter2"}, "remove --kv-transfer-config.a.password from"),
         ({"args": "--ssl-certfile a.pem"}, "terminate TLS"),
         ({"args": "--config serve.yaml"}, "write its keys as flags"),
         ({"args": '--max-model-len "${LENGTH:-hunter2}"'}, "a variable in --max-model-len"),
@@ -270,6 +276,14 @@ def test_a_mistake_is_refused_without_quoting_a_secret(entry: Object, message: s
     with pytest.raises(HelmError, match=re.escape(message)) as raised:
         pod_of(entry)
     assert "hunter2" not in str(raised.value)
+
+
+def test_words_that_only_resemble_secrets_are_accepted() -> None:
+    overrides = '{"eos_token": "</s>", "pad_token": "[PAD]", "add_bos_token": true, "num_experts_per_token": 8}'
+    command = f"""HF_HUB_DISABLE_IMPLICIT_TOKEN=1 HTTPS_PROXY=http://proxy:3128 vllm serve Qwen/Qwen3-8B
+        --long-prefill-token-threshold 64 --max-num-batched-tokens 512 --served-model-name my-key a@b
+        --hf-overrides '{overrides}' --chat-template '{{% set state = namespace(key="a") %}}'"""
+    assert server_flags(pod_of({"args": command}))["--hf-overrides"] == overrides
 
 
 PARALLELISM: list[tuple[str | list[object], int]] = [

@@ -13,6 +13,31 @@ Each template takes a map of `root`, the merged `model`, and the `command` that 
 {{- $isSource := hasPrefix "/" $model.source | ternary (contains (base $named | lower) (print $model.source " " $model.name | lower)) (eq (lower $named) (lower $source._0)) }}
 {{- $refused := (.root.Files.Get "files/vllm-flags.json" | mustFromJson).refused }}
 {{- $problems := list $command.problem }}
+{{- /* These messages come first, because they quote no value, which may be a secret. */}}
+{{- range $flag := $command.flags }}
+  {{- if hasKey $refused $flag.name }}
+    {{- $problems = append $problems (printf "remove %s from args; %s" $flag.name (get $refused $flag.name)) }}
+  {{- end }}
+{{- end }}
+{{- if hasKey $command.env "VLLM_API_KEY" }}
+  {{- $problems = append $problems (printf "remove VLLM_API_KEY from args; %s" (get $refused "--api-key")) }}
+{{- end }}
+{{- with include "segue.vllm.secret" $command }}
+  {{- $problems = append $problems (printf "remove %s from args, which appear in the pod's manifest; put the hub's token into the Secret segue-hub, and any other secret into a Secret that a variable under `env` refers to" .) }}
+{{- end }}
+{{- range $flag := $command.flags }}
+  {{- if has $flag.name (list "--host" "--port") }}{{ continue }}{{ end }}
+  {{- range $flag.words }}
+    {{- if has . $command.unexpanded }}
+      {{- $problems = append $problems (printf "args have a variable in %s, which no shell expands; write out its value" $flag.name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- range $name, $value := omit $command.env "CUDA_VISIBLE_DEVICES" }}
+  {{- if has (print $name "=" $value) $command.unexpanded }}
+    {{- $problems = append $problems (printf "args have a variable in %s, which no shell expands; write out its value" $name) }}
+  {{- end }}
+{{- end }}
 {{- if not (regexMatch "^/|^[^:]+@" $model.source) }}
   {{- $problems = append $problems (printf "source is %s, which stock vLLM cannot load; give OWNER/NAME@COMMIT, or a folder in one of the `volumes`" $model.source) }}
 {{- end }}
@@ -25,27 +50,6 @@ Each template takes a map of `root`, the merged `model`, and the `command` that 
 {{- end }}
 {{- if and $source._1 (ne (get $given "--revision" | default $source._1) $source._1) }}
   {{- $problems = append $problems (printf "args have --revision %s, but source has %s; keep only the one in source" (get $given "--revision") $source._1) }}
-{{- end }}
-{{- /* These messages quote no value, which may be a secret. */}}
-{{- range $flag := $command.flags }}
-  {{- if hasKey $refused $flag.name }}
-    {{- $problems = append $problems (printf "remove %s from args; %s" $flag.name (get $refused $flag.name)) }}
-  {{- end }}
-  {{- if has $flag.name (list "--host" "--port") }}{{ continue }}{{ end }}
-  {{- range $flag.words }}
-    {{- if has . $command.unexpanded }}
-      {{- $problems = append $problems (printf "args have a variable in %s, which no shell expands; write out its value" $flag.name) }}
-    {{- end }}
-  {{- end }}
-{{- end }}
-{{- range $name, $value := omit $command.env "CUDA_VISIBLE_DEVICES" }}
-  {{- if has $name (list "HF_TOKEN" "HUGGING_FACE_HUB_TOKEN") }}
-    {{- $problems = append $problems (printf "remove %s from args; put the token into the Secret segue-hub" $name) }}
-  {{- else if eq $name "VLLM_API_KEY" }}
-    {{- $problems = append $problems (printf "remove %s from args; %s" $name (get $refused "--api-key")) }}
-  {{- else if has (print $name "=" $value) $command.unexpanded }}
-    {{- $problems = append $problems (printf "args have a variable in %s, which no shell expands; write out its value" $name) }}
-  {{- end }}
 {{- end }}
 {{- /* The server's image is read-only, so a download into a folder of another machine would crash it at every start. */}}
 {{- $volumes := list "/data" "/tmp" }}
@@ -167,6 +171,7 @@ segue.stockVllm.containers.
 {{- $_ := set $model "settings" (include "segue.stockVllm.settings" . | mustFromJson) }}
 {{- $server := dict "offloadGiB" (include "segue.stockVllm.offloadGiB" . | atoi) }}
 {{- $_ = set $server "args" (include "segue.stockVllm.args" (dict "model" $model "command" .command) | mustFromJson) }}
+{{- $_ = set $server "ranks" (include "segue.vllm.localRanks" .command | atoi | max 1) }}
 {{- /* The device plugin chooses the GPUs. */}}
 {{- $_ = set $server "env" (omit .command.env "CUDA_VISIBLE_DEVICES") }}
 {{- /* The worker downloads the tokenizer from the same hub. */}}
@@ -206,6 +211,8 @@ segue.stockVllm.containers.
 {{- $mounts := append ($model.volumeMounts | default list) (dict "name" "data" "mountPath" "/data") }}
 {{- /* images.pullPolicy may be Never, which concerns only Segue's own images. */}}
 {{- $defaults := omit (include "segue.containerDefaults" (index . 0) | fromYaml) "imagePullPolicy" }}
+{{- /* The kubelet cannot reach the pod's loopback address, so the probes run in the container. */}}
+{{- $probe := list "python3" "-I" "-S" "-c" ((index . 0).Files.Get "files/vllm_probe.py") "8000" (replace "$" "$$" $model.name) (toString $server.ranks) }}
 {{- with $server.chatTemplateFile }}
 # The file may exist only in vLLM's image, as examples/NAME.jinja does.
 - name: chat-template
@@ -229,5 +236,18 @@ segue.stockVllm.containers.
   {{- toYaml $defaults | nindent 2 }}
   env: {{- include "segue.env" $env | trim | nindent 4 }}
   resources: {{ toJson $resources }}
+  # Loading has no time limit. This probe ignores the worker, which may not have noticed the server's restart yet.
+  startupProbe:
+    exec: {command: {{ toJson $probe }}}
+    periodSeconds: 5
+    timeoutSeconds: 60
+    failureThreshold: 100000
+  # Ten minutes, or longer than the worker allows for each test prompt while it starts.
+  livenessProbe:
+    exec: {command: {{ append $probe "9100" | toJson }}}
+    periodSeconds: 60
+    timeoutSeconds: 60
+    failureThreshold: {{ divf ($model.settings.engine_timeout_s | default 0) 30 | ceil | max 10 }}
+    terminationGracePeriodSeconds: 30
   volumeMounts: {{ concat $mounts (list (dict "name" "shm" "mountPath" "/dev/shm") (dict "name" "vllm-tmp" "mountPath" "/tmp")) | toJson }}
 {{- end }}

@@ -127,6 +127,36 @@ Group the words of `args`. Returns JSON with the keys of segue.vllm.words, and t
 {{- toJson $object }}
 {{- end }}
 
+{{/*
+The name of a command's first secret, if any. Takes the command. A secret is a URL's login, or the value of a variable,
+flag or JSON field whose name ends in a word such as "token". A switch, a number and a special token are not:
+
+  secret      HF_TOKEN=a   --a.secret_key b   {"apiKey": "c"}   HTTPS_PROXY=http://d:e@proxy
+  no secret   HF_HUB_DISABLE_IMPLICIT_TOKEN=1   {"eos_token": "</s>"}   --max-num-batched-tokens 8
+*/}}
+{{- define "segue.vllm.secret" -}}
+{{- $texts := .positional }}
+{{- range $name, $value := .env }}{{ $texts = append $texts (print $name "=" $value) }}{{ end }}
+{{- range .flags }}
+  {{- $name := list .name .key | compact | join "." }}
+  {{- range $index, $value := .values }}
+    {{- if $index }}
+      {{- $texts = append $texts $value }}
+    {{- else if ne $name "--chat-template" }}{{- /* Jinja has names such as `key`. */}}
+      {{- $texts = append $texts (print $name "=" $value) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- $secretName := `(?i)(key|token|secret|password|authorization)(=|"\s*:)` }}
+{{- $found := list }}
+{{- range $text := $texts }}
+  {{- $rest := regexReplaceAll (print $secretName `\s*("?[<\[]|""|$|(\d{1,6}|true|false|null)\s*([,}]|$))`) $text " " }}
+  {{- $found = append $found (regexFind (print `[\w.-]*` $secretName) $rest | regexFind `[\w.-]+`) }}
+  {{- if regexMatch `://[^\s/"]*@|://[^\s/:"]*:[^\s"]*@` $text }}{{ $found = append $found "the login in a URL" }}{{ end }}
+{{- end }}
+{{- with compact $found }}{{ first . }}{{ end }}
+{{- end }}
+
 {{/* The data-parallel ranks that a command runs in its own pod, as written. Takes the command. */}}
 {{- define "segue.vllm.localRanks" -}}
 {{- if or (hasKey .given "--data-parallel-rank") (hasKey .given "--data-parallel-external-lb") -}}
