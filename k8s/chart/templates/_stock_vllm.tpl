@@ -211,8 +211,6 @@ segue.stockVllm.containers.
 {{- $mounts := append ($model.volumeMounts | default list) (dict "name" "data" "mountPath" "/data") }}
 {{- /* images.pullPolicy may be Never, which concerns only Segue's own images. */}}
 {{- $defaults := omit (include "segue.containerDefaults" (index . 0) | fromYaml) "imagePullPolicy" }}
-{{- /* The kubelet cannot reach the pod's loopback address, so the probes run in the container. */}}
-{{- $probe := list "python3" "-I" "-S" "-c" ((index . 0).Files.Get "files/vllm_probe.py") "8000" (replace "$" "$$" $model.name) (toString $server.ranks) }}
 {{- with $server.chatTemplateFile }}
 # The file may exist only in vLLM's image, as examples/NAME.jinja does.
 - name: chat-template
@@ -226,8 +224,8 @@ segue.stockVllm.containers.
   # This makes it a sidecar, which Kubernetes stops only after the worker has drained.
   restartPolicy: Always
   image: {{ quote $model.stockVllm.image }}
-  # A killed server leaves its RAM tier in /dev/shm, which outlives the container.
-  command: [sh, -c, 'rm -f /dev/shm/vllm_offload_*; exec vllm serve "$@"', vllm]
+  # A killed server leaves its RAM tier and the probe's file in /dev/shm, which outlives the container.
+  command: [sh, -c, 'rm -f /dev/shm/vllm_offload_* /dev/shm/segue_loaded; exec vllm serve "$@"', vllm]
   args:
     {{- /* Kubernetes would expand $(NAME). */}}
     {{- range $server.args }}
@@ -236,15 +234,11 @@ segue.stockVllm.containers.
   {{- toYaml $defaults | nindent 2 }}
   env: {{- include "segue.env" $env | trim | nindent 4 }}
   resources: {{ toJson $resources }}
-  # Loading has no time limit. This probe ignores the worker, which may not have noticed the server's restart yet.
-  startupProbe:
-    exec: {command: {{ toJson $probe }}}
-    periodSeconds: 5
-    timeoutSeconds: 60
-    failureThreshold: 100000
-  # Ten minutes, or longer than the worker allows for each test prompt while it starts.
+  # The kubelet cannot reach the pod's loopback address. A startup probe would keep the worker from starting.
+  # The limit is ten minutes, or twice the time that a starting worker allows for each test prompt.
   livenessProbe:
-    exec: {command: {{ append $probe "9100" | toJson }}}
+    exec:
+      command: {{ list "python3" "-I" "-S" "-c" ((index . 0).Files.Get "files/vllm_probe.py") "/dev/shm/segue_loaded" "8000" "9100" (replace "$" "$$" $model.name) (toString $server.ranks) | toJson }}
     periodSeconds: 60
     timeoutSeconds: 60
     failureThreshold: {{ divf ($model.settings.engine_timeout_s | default 0) 30 | ceil | max 10 }}
