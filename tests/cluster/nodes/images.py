@@ -41,7 +41,8 @@ _VARIABLES = {
 def container_mounts() -> list[Object]:
     """Return the OCI mounts that every container gets."""
     stores = (_program("etcd").parent, _program("minio").parent)
-    paths = {"/usr", "/etc/ld.so.cache", "/etc/ssl/certs", sys.base_prefix, sys.prefix, *map(str, (REPO_ROOT, *stores))}
+    paths = {"/usr", "/etc/ld.so.cache", "/etc/ssl/certs", *map(str, (REPO_ROOT, *stores))}
+    paths |= _folders_of(sys.executable) | _folders_of(VLLM_PYTHON)
     return [{"destination": path, "source": path, "type": "bind", "options": ["bind", "ro"]} for path in sorted(paths)]
 
 
@@ -74,6 +75,13 @@ def write_images(archive: Path) -> None:
             _add(tar, f"{index}.tar", layer)
             manifest.append({"Config": f"{index}.json", "RepoTags": [name], "Layers": [f"{index}.tar"]})
         _add(tar, "manifest.json", json.dumps(manifest).encode())
+
+
+def _folders_of(python: str) -> set[str]:
+    """Return the folders that an interpreter needs. Its base and its packages may be outside the checkout."""
+    script = "import sys; print(sys.base_prefix, sys.prefix, *sys.path, sep='\\n')"
+    base, *others = run(python, "-I", "-c", script).splitlines()
+    return {base, *(str(Path(path).resolve()) for path in (base, *others) if Path(path).is_dir())}
 
 
 def _program(name: str) -> Path:
