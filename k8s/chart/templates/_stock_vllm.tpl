@@ -94,10 +94,10 @@ Each template takes a map of `root`, the merged `model`, and the `command` that 
 {{- if hasKey $given "--enable-force-include-usage" }}
   {{- $_ := set $adopted "enable_force_include_usage" true }}
 {{- end }}
-{{- /* With one of these flags, the server may store KV cache or log prompts. vLLM accepts the beginning of a name. */}}
+{{- /* With one of these flags or variables, the server may store KV cache or log text. vLLM accepts the beginning of a flag. */}}
 {{- $_ := set $adopted "engine_memory_only" true }}
-{{- range $name := keys $given }}
-  {{- range list "--kv-transfer-config" "--kv-offloading-backend" "--ec-transfer-config" "--kv-events-config" "--enable-log-requests" "--enable-log-outputs" }}
+{{- range $name := keys $given $command.env ($model.env | default dict) }}
+  {{- range list "--kv-transfer-config" "--kv-offloading-backend" "--ec-transfer-config" "--kv-events-config" "--enable-log-requests" "--enable-log-outputs" "--middleware" "VLLM_DEBUG_LOG_API_SERVER_RESPONSE" }}
     {{- if hasPrefix $name . }}{{ $_ := unset $adopted "engine_memory_only" }}{{ end }}
   {{- end }}
 {{- end }}
