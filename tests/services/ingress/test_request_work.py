@@ -21,10 +21,11 @@ from segue.contracts.v1.common_pb2 import FinishReason, TokenRun
 from segue.contracts.v1.router_pb2 import AttachMessage
 from segue.tunnel import Route
 from segue_ingress.http.write_batch import BatchedTransport
+from segue_ingress.templates.control_tokens import ControlTokens
 from tests.services.ingress.responses.support import TEMPLATE, spelt_out
 from tests.services.ingress.support.fakes import RouterCall, stalls_after
 from tests.services.ingress.support.harness import running
-from tests.services.ingress.support.models import byte_level, write_folder
+from tests.services.ingress.support.models import byte_level, load_model, write_folder
 from tests.support.polling import until
 
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 200}
@@ -95,6 +96,24 @@ async def test_a_short_request_takes_one_task_and_one_write(folder: Path) -> Non
     needless = {"TaskGroup.create_task", "Route.try_send", "SilenceTimer.__init__", "JsonReader.__init__"}
     assert not names & (needless | {"NoOpTracer.start_span", "use_span", "MetricWrapperBase.labels"})
     assert sum(count for code, count in calls.items() if "segue_ingress" in code.co_filename) <= 920
+
+
+async def test_a_growing_text_prompt_is_tokenized_only_near_its_end(folder: Path) -> None:
+    history = " ".join(f"line {number}" for number in range(12_000))
+    longer = history + " and one more"
+    async with running(folder, answer_at_once) as harness:
+
+        async def tokenize(prompt: str) -> tuple[list[int], int]:
+            """Return the prompt's ids, and the number of characters that the tokenizer was given."""
+            with patch.object(ControlTokens, "encode", autospec=True, side_effect=ControlTokens.encode) as encode:
+                response = await harness.http.post("/tokenize", json={"model": "m", "prompt": prompt})
+            return response.json()["tokens"], sum(len(args[1]) for args, _ in encode.call_args_list)
+
+        _, first_characters = await tokenize(history)
+        ids, characters = await tokenize(longer)
+    assert first_characters >= len(history) > 4 * characters
+    model = load_model(folder)
+    assert ids == model.with_bos(await model.encode(longer)).tolist()
 
 
 @pytest.mark.parametrize(

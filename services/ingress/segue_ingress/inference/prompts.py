@@ -20,6 +20,7 @@ from segue_ingress.limits import BYTES_PER_TOKEN, MemoryReservation, PromptMeter
 from segue_ingress.templates.chat_template import TemplateRenderError
 from segue_ingress.tenants import Tenant
 from segue_ingress.tokenizing.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt
+from segue_ingress.tokenizing.segments import Segments, encode_segments
 from segue_ingress.upstream.model_directory import ServedModel
 
 MAX_TOKENIZED = 1 << 20
@@ -69,9 +70,9 @@ async def tokenize_input(
     param = request.input_param
     tokenizer = model.tokenizer
     limit = model.max_context if must_fit and request.truncate_prompt_tokens is None else MAX_TOKENIZED
+    scope = model.cache_scope(tenant)
 
     if isinstance(request.input, Conversation):
-        scope = model.cache_scope(tenant)
         meter = PromptMeter(limit, param, memory)
         schema = request.constraint if isinstance(request.constraint, JsonSchema) else None
         # The prompt shows the model the answer's JSON schema, unless that allows any object.
@@ -83,14 +84,17 @@ async def tokenize_input(
         ids = TokenIds(tokenizer.bos_ids) + chat.ids if request.add_special_tokens else chat.ids
         return [Prompt(_truncate(ids, request, model.max_context), chat)]
 
-    # Only `encode_prompt` adds the BOS token. For a text prompt, None means the same as True.
-    encode = tokenizer.encode if request.add_special_tokens is False else tokenizer.encode_prompt
     prompts: list[Prompt] = []
     for prompt in request.input:
         if prompts:
             await asyncio.sleep(0)  # Token ids are checked on the event loop, so yield to other streams.
         if isinstance(prompt, str):
-            ids = await encode(prompt, PromptMeter(limit, param, memory))
+            # The text is one segment, so the ids of a chat's earlier answer never replace the tokenizer's.
+            segments = Segments.split(prompt, pattern=None, tokenizer_digest=tokenizer.digest)
+            meter = PromptMeter(limit, param, memory)
+            ids = (await encode_segments(tokenizer, api.token_cache, scope, segments, answers={}, meter=meter)).ids
+            if request.add_special_tokens is not False:  # For a text prompt, None means the same as True.
+                ids = tokenizer.with_bos(ids)
         else:
             check_context(len(prompt), limit, param)
             check_token_ids(prompt, model, param)

@@ -141,9 +141,8 @@ class ModelTokenizer:
                     unfinished.appendleft((index, span.after(piece)))
         return pieces_per_span
 
-    async def encode_prompt(self, text: str, meter: PromptMeter | None = None) -> TokenIds:
-        """Encode a completion prompt, prepending the model's BOS token unless the text already starts with it."""
-        ids = await self.encode(text, meter)
+    def with_bos(self, ids: TokenIds) -> TokenIds:
+        """Prepend the model's BOS token to a completion's prompt, unless the prompt already starts with it."""
         has_bos = ids[: len(self.bos_ids)] == self.bos_ids
         return ids if has_bos else TokenIds(self.bos_ids) + ids
 

@@ -123,10 +123,10 @@ def test_precedence_of_templates(tmp_path: Path) -> None:
 
 async def test_bos_is_never_doubled_and_stop_tokens_are_found(tmp_path: Path) -> None:
     model = load_model(write_folder(tmp_path, byte_level()))
-    plain = await model.encode_prompt("hall")
+    plain = model.with_bos(await model.encode("hall"))
     assert plain[0] == BOS
-    assert await model.encode_prompt("<bos>hall") == plain
-    assert await model.encode_prompt("") == [BOS]
+    assert model.with_bos(await model.encode("<bos>hall")) == plain
+    assert model.with_bos(await model.encode("")) == [BOS]
     assert model.stop_ids == (EOS,)
     assert model.chat_stop_ids == (EOS, END)
 
@@ -138,9 +138,11 @@ async def test_add_bos_token_works_without_a_post_processor(tmp_path: Path) -> N
     content = json.loads(raw)
     content["post_processor"] = None
     (folder / "tokenizer.json").write_text(json.dumps(content))
-    assert (await load_model(folder).encode_prompt("a"))[0] != BOS
+    model = load_model(folder)
+    assert model.with_bos(await model.encode("a"))[0] != BOS
     (folder / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<bos>", "add_bos_token": True}))
-    assert (await load_model(folder).encode_prompt("a"))[0] == BOS
+    model = load_model(folder)
+    assert model.with_bos(await model.encode("a"))[0] == BOS
 
 
 async def test_long_and_short_texts_encode_alike(tmp_path: Path) -> None:
