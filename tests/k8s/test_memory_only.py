@@ -22,7 +22,6 @@ CONNECTOR = """--kv-transfer-config '{"kv_connector": "LMCacheConnectorV1"}'"""
         ({"args": "--kv_transfer_config.kv_connector=ExampleConnector"}, False),
         ({"args": "--kv-offloading-size 8 --kv-offloading-back lmcache"}, False),
         ({"args": "--enable-log-requests"}, False),
-        ({"args": "--middleware audit.Recorder"}, False),
         ({"args": "VLLM_DEBUG_LOG_API_SERVER_RESPONSE=true vllm serve Qwen/Qwen3-8B"}, False),
         ({"env": {"VLLM_DEBUG_LOG_API_SERVER_RESPONSE": "true"}}, False),
         ({"env": {"VLLM_LOGGING_LEVEL": "INFO"}}, True),

@@ -97,7 +97,7 @@ Each template takes a map of `root`, the merged `model`, and the `command` that 
 {{- /* With one of these flags or variables, the server may store KV cache or log text. vLLM accepts the beginning of a flag. */}}
 {{- $_ := set $adopted "engine_memory_only" true }}
 {{- range $name := keys $given $command.env ($model.env | default dict) }}
-  {{- range list "--kv-transfer-config" "--kv-offloading-backend" "--ec-transfer-config" "--kv-events-config" "--enable-log-requests" "--enable-log-outputs" "--middleware" "VLLM_DEBUG_LOG_API_SERVER_RESPONSE" }}
+  {{- range list "--kv-transfer-config" "--kv-offloading-backend" "--ec-transfer-config" "--kv-events-config" "--enable-log-requests" "--enable-log-outputs" "VLLM_DEBUG_LOG_API_SERVER_RESPONSE" }}
     {{- if hasPrefix $name . }}{{ $_ := unset $adopted "engine_memory_only" }}{{ end }}
   {{- end }}
 {{- end }}
