@@ -26,6 +26,7 @@ from segue_ingress.sharing import Budget
 from segue_ingress.templates.model_files import ModelFiles
 from segue_ingress.tokenizing import pieces as pieces_module
 from segue_ingress.tokenizing import token_cache
+from segue_ingress.tokenizing.pieces import Span
 from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import TIMEOUT_S, running
@@ -124,7 +125,7 @@ async def test_pieces_give_the_ids_of_the_whole_text(family: str, monkeypatch: p
 async def test_tokenizing_stops_at_the_context(folder: Path) -> None:
     meter = PromptMeter(max_context=4_096, param="prompt", memory=MemoryReservation(Budget(capacity=1 << 30)))
     with pytest.raises(ApiError, match="context length is 4096"):
-        await load_model(folder).encode("a " * 1_000_000, meter)
+        await load_model(folder).encode_spans("a " * 1_000_000, [Span(origin=0, start=0, end=2_000_000)], meter)
     assert meter.tokens < 20_000
 
 

@@ -176,7 +176,7 @@ async def encode_segments(
         encoded: Segments that the caller has just tokenized, by their index.
 
     Raises:
-        ApiError: As `ModelTokenizer.encode`.
+        ApiError: As `ModelTokenizer.encode_spans`.
     """
     # 1. Take the answers and the whole segments that are cached or in `encoded`.
     table = cache.table(scope)

@@ -102,24 +102,24 @@ class ModelTokenizer:
         """
         return cast(T, await self.run_step(step, arguments, small))
 
-    async def encode(self, text: str, meter: PromptMeter | None = None) -> TokenIds:
+    async def encode(self, text: str) -> TokenIds:
         """Return the token ids of `text` without adding special tokens.
+
+        Raises:
+            ApiError: 400 if the text cannot be cut into pieces.
+        """
+        # A span is tokenized as if the text began at `origin`, which stays fixed while `start` advances.
+        (pieces,) = await self.encode_spans(text, [Span(origin=0, start=0, end=len(text))], meter=None)
+        return TokenIds.from_bytes(b"".join(piece.ids.data for piece in pieces))
+
+    async def encode_spans(self, text: str, spans: Sequence[Span], meter: PromptMeter | None) -> list[list[Piece]]:
+        """Return the pieces of each span. Several spans share a step, and a very long span takes several steps.
 
         Args:
             meter: Receives the number of tokens after each step, and so stops a prompt that exceeds the context early.
 
         Raises:
             ApiError: If `meter` rejects more tokens, or the text cannot be cut into pieces (400).
-        """
-        # A span is tokenized as if the text began at `origin`, which stays fixed while `start` advances.
-        (pieces,) = await self.encode_spans(text, [Span(origin=0, start=0, end=len(text))], meter)
-        return TokenIds.from_bytes(b"".join(piece.ids.data for piece in pieces))
-
-    async def encode_spans(self, text: str, spans: Sequence[Span], meter: PromptMeter | None) -> list[list[Piece]]:
-        """Return the pieces of each span. Several spans share a step, and a very long span takes several steps.
-
-        Raises:
-            ApiError: As `encode`.
         """
         pieces_per_span: list[list[Piece]] = [[] for _ in spans]
         # The text that is left of each span, with the span's index.
